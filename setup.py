@@ -12,27 +12,27 @@ from runpy import run_path
 from setuptools import setup
 
 ROOT = Path(__file__).resolve().parent
-SERVER = ROOT / "server"
+SERVER_DIR = ROOT / "server"
 
 
-def server() -> str:
+def get_server_requirement() -> str:
     """Return the requirement for the server that matches this client.
 
     In a clone, this is the directory next to it, so that ``pip install '.[server]'`` works. A
     release is built from its sdist, and requires the server with the same version.
     """
-    if (SERVER / "pyproject.toml").exists() and "sdist" not in sys.argv:
-        source = f" @ {SERVER.as_uri()}"
+    if (SERVER_DIR / "pyproject.toml").exists() and "sdist" not in sys.argv:
+        source = f" @ {SERVER_DIR.as_uri()}"
     else:
         source = "==" + run_path(str(ROOT / "src" / "kvorum" / "version.py"))["VERSION"]
     return f"kvorum-server{source} ; sys_platform != 'win32'"
 
 
 setup(
-    cmdclass={"build_py": run_path(str(SERVER / "distributions.py"))["BuildOwnFiles"]},
+    cmdclass={"build_py": run_path(str(SERVER_DIR / "distributions.py"))["BuildOwnFiles"]},
     extras_require={
-        "server": [server()],
-        "backup": [server(), "obstore>=0.8", "pyrage>=1.2", "zstandard>=0.22"],
+        "server": [get_server_requirement()],
+        "backup": [get_server_requirement(), "obstore>=0.8", "pyrage>=1.2", "zstandard>=0.22"],
         "tracing": ["opentelemetry-exporter-otlp-proto-grpc>=1.27", "opentelemetry-sdk>=1.27"],
         "typed": ["msgspec>=0.18"],
     },

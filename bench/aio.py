@@ -9,60 +9,62 @@ from typing import TypeVar
 from google.protobuf.message import Message
 
 from bench.client import RpcError
-from bench.connection import UNAVAILABLE, Body, Connection, Failure
-from bench.frames import request_headers, split_messages, stateless_block
+from bench.connection import UNAVAILABLE, Http2Connection, ResponseBody, StreamFailure
+from bench.frames import build_request_headers, encode_stateless_headers, split_grpc_messages
 from bench.wire import LoadError
 
 MessageType = TypeVar("MessageType", bound=Message)
 
-Done = Callable[[bytes, Failure | None], None]
+CompletionCallback = Callable[[bytes, StreamFailure | None], None]
 """Told the reply's message, or the failure and no message."""
 
 
-class Stream:
+class BidiStream:
     """A bidirectional stream; each message that comes goes to ``on_message``."""
 
-    def __init__(self, client: AsyncClient, path: str, on_message: Callable[[bytes], None]) -> None:
+    def __init__(
+        self, client: AsyncGrpcClient, path: str, on_message: Callable[[bytes], None]
+    ) -> None:
         self._client = client
         self._on_message = on_message
-        self._rest = b""
-        self._number = client.connection.start(client.block(path), self)
-        client.streams.add(self._number)
+        self._buffer = b""
+        self._stream_id = client.connection.open_stream(client.get_header_block(path), self)
+        client.streams.add(self._stream_id)
         client.flush_soon()
 
-    def data(self, payload: bytes) -> None:
-        messages, self._rest = split_messages(self._rest + payload)
+    def on_data(self, payload: bytes) -> None:
+        messages, self._buffer = split_grpc_messages(self._buffer + payload)
         for message in messages:
             self._on_message(message)
 
     def write(self, request: Message) -> None:
         """Send a message as flow control allows."""
-        self._client.connection.write(self._number, request.SerializeToString())
+        self._client.connection.send_message(self._stream_id, request.SerializeToString())
         self._client.flush_soon()
 
     def cancel(self) -> None:
         """Reset the stream."""
-        self._client.streams.discard(self._number)
-        self._client.connection.cancel(self._number)
+        self._client.streams.discard(self._stream_id)
+        self._client.connection.reset_stream(self._stream_id)
         self._client.flush_soon()
 
 
-class AsyncClient(asyncio.Protocol):
-    """One connection. ``lost`` is empty while all is well, then says what ended it or a stream."""
+class AsyncGrpcClient(asyncio.Protocol):
+    """One connection. ``error`` is empty while all is well, then says what ended it or a stream."""
 
     def __init__(self, port: int) -> None:
-        self.connection = Connection()
+        self.connection = Http2Connection()
         self.streams: set[int] = set()
-        self.lost = ""
+        self.error = ""
         self._authority = f"127.0.0.1:{port}"
         self._blocks: dict[str, bytes] = {}
-        self._pending: dict[int, tuple[Body, Done]] = {}
+        self._pending: dict[int, tuple[ResponseBody, CompletionCallback]] = {}
         self._transport: asyncio.Transport | None = None
-        self._flushing = False
+        self._flush_scheduled = False
         self._loop = asyncio.get_running_loop()
 
     @classmethod
-    async def connect(cls, port: int) -> AsyncClient:
+    async def connect(cls, port: int) -> AsyncGrpcClient:
         loop = asyncio.get_running_loop()
         _, client = await loop.create_connection(lambda: cls(port), "127.0.0.1", port)
         return client
@@ -72,35 +74,40 @@ class AsyncClient(asyncio.Protocol):
             self._transport.close()
 
     @property
-    def open(self) -> int:
+    def in_flight(self) -> int:
         """Unary calls in flight."""
         return len(self._pending)
 
-    def block(self, path: str) -> bytes:
+    def get_header_block(self, path: str) -> bytes:
         """The header block of a method."""
         block = self._blocks.get(path)
         if block is None:
-            block = stateless_block(request_headers(path, self._authority))
+            block = encode_stateless_headers(build_request_headers(path, self._authority))
             self._blocks[path] = block
         return block
 
-    def unary(self, path: str, message: bytes, done: Done) -> None:
-        """Send a request; ``done`` is called with the outcome, also when the connection breaks."""
-        if self.lost:
-            done(b"", Failure(0, UNAVAILABLE, self.lost))
+    def start_unary_call(self, path: str, message: bytes, on_done: CompletionCallback) -> None:
+        """Send a request; ``on_done`` is called with the outcome, also when the connection breaks."""
+        if self.error:
+            on_done(b"", StreamFailure(0, UNAVAILABLE, self.error))
             return
-        body = Body()
-        stream = self.connection.request(self.block(path), message, body)
-        self._pending[stream] = (body, done)
+        body = ResponseBody()
+        stream = self.connection.send_unary_request(self.get_header_block(path), message, body)
+        self._pending[stream] = (body, on_done)
         self.flush_soon()
 
     async def call(
-        self, path: str, request: Message, reply: type[MessageType], *, limit: float = 60.0
+        self,
+        path: str,
+        request: Message,
+        response_type: type[MessageType],
+        *,
+        limit_seconds: float = 60.0,
     ) -> MessageType:
-        """Send a request and wait. Raises RpcError, or TimeoutError after ``limit`` seconds."""
+        """Send a request and wait. Raises RpcError, or TimeoutError after ``limit_seconds`` seconds."""
         future: asyncio.Future[bytes] = self._loop.create_future()
 
-        def done(message: bytes, failure: Failure | None) -> None:
+        def on_done(message: bytes, failure: StreamFailure | None) -> None:
             if future.done():
                 return
             if failure is None:
@@ -108,20 +115,20 @@ class AsyncClient(asyncio.Protocol):
             else:
                 future.set_exception(RpcError(failure))
 
-        self.unary(path, request.SerializeToString(), done)
-        async with asyncio.timeout(limit):
-            return reply.FromString(await future)
+        self.start_unary_call(path, request.SerializeToString(), on_done)
+        async with asyncio.timeout(limit_seconds):
+            return response_type.FromString(await future)
 
     def flush_soon(self) -> None:
         """Send what was queued in this turn of the loop in one write."""
-        if not self._flushing:
-            self._flushing = True
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
-        self._flushing = False
+        self._flush_scheduled = False
         if self._transport is not None and self.connection.out:
-            self._transport.write(self.connection.take())
+            self._transport.write(self.connection.take_output())
 
     # asyncio's callbacks
 
@@ -132,32 +139,32 @@ class AsyncClient(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         for stream in self.connection.feed(data):
-            self._end(stream, None)
+            self._finish_stream(stream, None)
         for failure in self.connection.failures:
-            self._end(failure.stream, failure)
+            self._finish_stream(failure.stream, failure)
         self.connection.failures.clear()
         if self.connection.out:
             self.flush_soon()
 
-    def _end(self, stream: int, failure: Failure | None) -> None:
+    def _finish_stream(self, stream: int, failure: StreamFailure | None) -> None:
         if stream in self.streams:
-            self.lost = f"a stream ended: {failure or 'OK'}"
+            self.error = f"a stream ended: {failure or 'OK'}"
             return
         pending = self._pending.pop(stream, None)
         if pending is None:
             return
-        body, done = pending
-        self.connection.forget(stream)
+        body, on_done = pending
+        self.connection.discard_stream(stream)
         if failure is None:
-            messages = body.messages()
+            messages = body.parse_messages()
             if len(messages) != 1:
                 raise LoadError(f"{len(messages)} messages in the reply of a unary call")
-            done(messages[0], None)
+            on_done(messages[0], None)
         else:
-            done(b"", failure)
+            on_done(b"", failure)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.lost = self.lost or f"connection lost: {exc or 'closed'}"
+        self.error = self.error or f"connection lost: {exc or 'closed'}"
         pending, self._pending = self._pending, {}
-        for stream, (_, done) in pending.items():
-            done(b"", Failure(stream, UNAVAILABLE, self.lost))
+        for stream, (_, on_done) in pending.items():
+            on_done(b"", StreamFailure(stream, UNAVAILABLE, self.error))

@@ -1,5 +1,5 @@
 """What a neighbour from hell does: each attack is one round of something that costs a server much
-and a client little. `Neighbour` does one of them over and over, in a process of its own."""
+and a client little. `NoisyNeighbor` does one of them over and over, in a process of its own."""
 
 from __future__ import annotations
 
@@ -16,36 +16,36 @@ from google.protobuf.message import Message
 
 from bench import client as api
 from bench import sources
-from bench.client import Call, Client, RpcError, prefix_end
-from bench.connection import UNKNOWN, Body, Failure
-from bench.frames import data_frames, envelope, split_messages
-from bench.members import Server, cpu_seconds_of
-from bench.sources import numbered
+from bench.client import GrpcClient, RpcCall, RpcError, prefix_range_end
+from bench.connection import UNKNOWN, ResponseBody, StreamFailure
+from bench.frames import add_grpc_prefix, encode_data_frames, split_grpc_messages
+from bench.members import ServerUnderTest, get_process_cpu_seconds
+from bench.sources import sequential_key_numbers
 from bench.wire import LoadError
-from bench.workloads import send
+from bench.workloads import send_requests
 from kvorum.common.pb import etcdserverpb as pb
 
-MANY: Final = b"many/"
-LEASED: Final = b"leased/"
-AGAIN: Final = b"again/"
-LARGE: Final = b"large/"
-LEASE: Final = 1
+MAIN_PREFIX: Final = b"many/"
+LEASED_PREFIX: Final = b"leased/"
+REWRITTEN_PREFIX: Final = b"again/"
+LARGE_PREFIX: Final = b"large/"
+LEASE_ID: Final = 1
 """The lease of all keys that begin with LEASED."""
 
-LEASE_SECONDS: Final = 1_000_000
-LARGE_SIZE: Final = 1_000_000
-IN_ONE_TXN: Final = 100
+LEASE_TTL_SECONDS: Final = 1_000_000
+LARGE_VALUE_BYTES: Final = 1_000_000
+PUTS_PER_TXN: Final = 100
 """Puts with small values."""
 
-RANGES: Final = 400
+CONCURRENT_RANGES: Final = 400
 """Sent at once."""
 
-SORTS: Final = 8
+SORTS_PER_TXN: Final = 8
 """Ranges in one transaction."""
 
-SNAPSHOTS: Final = 8
-HELD_SECONDS: Final = 1.0
-LAST_ROUND: Final = 60.0
+CONCURRENT_SNAPSHOTS: Final = 8
+SNAPSHOT_HOLD_SECONDS: Final = 1.0
+STOP_TIMEOUT_SECONDS: Final = 60.0
 """Seconds that the neighbour gets to end what it is at."""
 
 NICENESS: Final = 10
@@ -54,75 +54,77 @@ waits for a core."""
 
 
 @dataclass(frozen=True, slots=True)
-class Store:
+class AttackDataset:
     """What is in the store, and how much of it each attack asks for. ``keys`` is how many have the
     prefix MANY, a multiple of IN_ONE_TXN."""
 
     keys: int
 
-    def part(self, whole: int, least: int = IN_ONE_TXN) -> int:
+    def scale_count(self, full_count: int, step: int = PUTS_PER_TXN) -> int:
         """So much of a store of 200,000 keys, and as large a part of this one."""
-        return max(least, self.keys * whole // 200_000 // least * least)
+        return max(step, self.keys * full_count // 200_000 // step * step)
 
     @property
-    def sorted(self) -> int:
+    def sorted_key_count(self) -> int:
         """Just under what Kvorum reads in one go."""
         return min(9_900, self.keys)
 
     @property
-    def leases(self) -> int:
-        return self.part(200_000)
+    def lease_count(self) -> int:
+        return self.scale_count(200_000)
 
     @property
-    def leased(self) -> int:
-        return self.part(100_000)
+    def leased_key_count(self) -> int:
+        return self.scale_count(100_000)
 
     @property
-    def watches(self) -> int:
-        return self.part(100_000)
+    def watch_count(self) -> int:
+        return self.scale_count(100_000)
 
     @property
-    def again(self) -> int:
-        return self.part(50_000)
+    def rewritten_key_count(self) -> int:
+        return self.scale_count(50_000)
 
     @property
-    def large(self) -> int:
-        return self.part(300, 1)
+    def large_value_count(self) -> int:
+        return self.scale_count(300, 1)
 
-    def fill(self, member: Server) -> None:
+    def populate(self, member: ServerUnderTest) -> None:
         """Have all of it in a member; one that has it already is left as it is."""
-        client = Client(member.port)
+        client = GrpcClient(member.port)
         try:
-            if client.count(LARGE) < self.large:
-                self._fill(member, client)
+            if client.count_keys(LARGE_PREFIX) < self.large_value_count:
+                self._write_data(member, client)
         finally:
             client.close()
 
-    def _fill(self, member: Server, client: Client) -> None:
-        grant = pb.LeaseGrantRequest(ID=LEASE, TTL=LEASE_SECONDS)
+    def _write_data(self, member: ServerUnderTest, client: GrpcClient) -> None:
+        grant = pb.LeaseGrantRequest(ID=LEASE_ID, TTL=LEASE_TTL_SECONDS)
         client.call(api.LEASE_GRANT, grant, pb.LeaseGrantResponse)
         for prefix, keys, lease in (
-            (MANY, self.keys, 0),
-            (LEASED, self.leased, LEASE),
-            (AGAIN, self.again, 0),
+            (MAIN_PREFIX, self.keys, 0),
+            (LEASED_PREFIX, self.leased_key_count, LEASE_ID),
+            (REWRITTEN_PREFIX, self.rewritten_key_count, 0),
         ):
-            bulk = sources.Bulk(prefix, b"x", IN_ONE_TXN, lease=lease)
-            send(member, bulk, keys // IN_ONE_TXN)
-        send(member, sources.grants(LEASE_SECONDS), self.leases, depth=100)
-        for key in _keys(LARGE, self.large):
-            put = pb.PutRequest(key=key, value=bytes(LARGE_SIZE))
+            bulk = sources.BulkPutSource(prefix, b"x", PUTS_PER_TXN, lease=lease)
+            send_requests(member, bulk, keys // PUTS_PER_TXN)
+        send_requests(
+            member, sources.make_lease_grant_source(LEASE_TTL_SECONDS), self.lease_count, depth=100
+        )
+        for key in _make_numbered_keys(LARGE_PREFIX, self.large_value_count):
+            put = pb.PutRequest(key=key, value=bytes(LARGE_VALUE_BYTES))
             client.call(api.PUT, put, pb.PutResponse)
 
 
-def _keys(prefix: bytes, count: int) -> list[bytes]:
-    return [prefix + slot for slot, _ in zip(numbered(), range(count), strict=False)]
+def _make_numbered_keys(prefix: bytes, count: int) -> list[bytes]:
+    return [prefix + slot for slot, _ in zip(sequential_key_numbers(), range(count), strict=False)]
 
 
-Attack = Callable[[Client, Store], None]
+Attack = Callable[[GrpcClient, AttackDataset], None]
 """One round. Raises RpcError when the server refuses it."""
 
 
-class Skimmed(Body):
+class ByteCountingSink(ResponseBody):
     """A reply of which only the size is kept."""
 
     __slots__ = ("size",)
@@ -131,205 +133,230 @@ class Skimmed(Body):
         super().__init__()
         self.size = 0
 
-    def data(self, payload: bytes) -> None:
+    def on_data(self, payload: bytes) -> None:
         self.size += len(payload)
 
 
-def _ask(client: Client, path: str, *requests: Message) -> None:
+def _send_and_wait(client: GrpcClient, path: str, *requests: Message) -> None:
     """Send all at once and wait for all."""
-    calls = [client.begin(path, request, Skimmed()) for request in requests]
-    client.wait(lambda: all(call.ended is not None for call in calls), path)
-    _judge(calls)
+    calls = [client.start_call(path, request, ByteCountingSink()) for request in requests]
+    client.wait_until(lambda: all(call.ended_at is not None for call in calls), path)
+    _raise_on_failure(calls)
 
 
-def _judge(calls: list[Call]) -> None:
+def _raise_on_failure(calls: list[RpcCall]) -> None:
     for call in calls:
         if call.failure is not None:
             raise RpcError(call.failure)
 
 
-def _by_value(keys: int) -> pb.RangeRequest:
+def _make_sorted_range_request(keys: int) -> pb.RangeRequest:
     """The key with the smallest value of the first so many."""
     return pb.RangeRequest(
-        key=MANY,
-        range_end=MANY + b"%012d" % keys,
+        key=MAIN_PREFIX,
+        range_end=MAIN_PREFIX + b"%012d" % keys,
         limit=1,
         sort_order=pb.RangeRequest.ASCEND,
         sort_target=pb.RangeRequest.VALUE,
     )
 
 
-def nothing(client: Client, store: Store) -> None:
+def stay_idle(client: GrpcClient, dataset: AttackDataset) -> None:
     """For the figures without a neighbour."""
     time.sleep(0.05)
 
 
-def sorted_ranges(client: Client, store: Store) -> None:
-    _ask(client, api.RANGE, *[_by_value(store.sorted)] * RANGES)
+def send_sorted_ranges(client: GrpcClient, dataset: AttackDataset) -> None:
+    _send_and_wait(
+        client,
+        api.RANGE,
+        *[_make_sorted_range_request(dataset.sorted_key_count)] * CONCURRENT_RANGES,
+    )
 
 
-def sorted_txn(client: Client, store: Store) -> None:
-    read = pb.RequestOp(request_range=_by_value(store.keys))
-    _ask(client, api.TXN, pb.TxnRequest(success=[read] * SORTS))
+def send_sorted_txn(client: GrpcClient, dataset: AttackDataset) -> None:
+    read = pb.RequestOp(request_range=_make_sorted_range_request(dataset.keys))
+    _send_and_wait(client, api.TXN, pb.TxnRequest(success=[read] * SORTS_PER_TXN))
 
 
-def large_range(client: Client, store: Store) -> None:
-    _ask(client, api.RANGE, pb.RangeRequest(key=LARGE, range_end=prefix_end(LARGE)))
+def read_large_values(client: GrpcClient, dataset: AttackDataset) -> None:
+    _send_and_wait(
+        client,
+        api.RANGE,
+        pb.RangeRequest(key=LARGE_PREFIX, range_end=prefix_range_end(LARGE_PREFIX)),
+    )
 
 
-def lease_list(client: Client, store: Store) -> None:
-    _ask(client, api.LEASE_LIST, pb.LeaseLeasesRequest())
+def list_leases(client: GrpcClient, dataset: AttackDataset) -> None:
+    _send_and_wait(client, api.LEASE_LIST, pb.LeaseLeasesRequest())
 
 
-def lease_keys(client: Client, store: Store) -> None:
-    _ask(client, api.LEASE_TIME_TO_LIVE, pb.LeaseTimeToLiveRequest(ID=LEASE, keys=True))
+def list_lease_keys(client: GrpcClient, dataset: AttackDataset) -> None:
+    _send_and_wait(
+        client, api.LEASE_TIME_TO_LIVE, pb.LeaseTimeToLiveRequest(ID=LEASE_ID, keys=True)
+    )
 
 
-def old_count(client: Client, store: Store) -> None:
+def count_at_old_revision(client: GrpcClient, dataset: AttackDataset) -> None:
     """At the revision that brought the last of the keys."""
-    last = pb.RangeRequest(key=MANY + b"%012d" % (store.keys - 1))
+    last = pb.RangeRequest(key=MAIN_PREFIX + b"%012d" % (dataset.keys - 1))
     revision = client.call(api.RANGE, last, pb.RangeResponse).kvs[0].mod_revision
     count = pb.RangeRequest(
-        key=MANY, range_end=prefix_end(MANY), count_only=True, revision=revision
+        key=MAIN_PREFIX, range_end=prefix_range_end(MAIN_PREFIX), count_only=True, revision=revision
     )
-    _ask(client, api.RANGE, count)
+    _send_and_wait(client, api.RANGE, count)
 
 
-def delete_range(client: Client, store: Store) -> None:
-    _ask(client, api.DELETE_RANGE, pb.DeleteRangeRequest(key=AGAIN, range_end=prefix_end(AGAIN)))
-    client.fill(_keys(AGAIN, store.again), b"x")
+def delete_and_rewrite_keys(client: GrpcClient, dataset: AttackDataset) -> None:
+    _send_and_wait(
+        client,
+        api.DELETE_RANGE,
+        pb.DeleteRangeRequest(key=REWRITTEN_PREFIX, range_end=prefix_range_end(REWRITTEN_PREFIX)),
+    )
+    client.put_keys(_make_numbered_keys(REWRITTEN_PREFIX, dataset.rewritten_key_count), b"x")
 
 
-class Watched(Body):
+class WatchResponseCounter(ResponseBody):
     """Counts what comes on a watch stream."""
 
-    __slots__ = ("_rest", "created", "events", "refusal")
+    __slots__ = ("_buffer", "cancel_reason", "created", "events")
 
     def __init__(self) -> None:
         super().__init__()
         self.created = self.events = 0
-        self.refusal = ""
-        self._rest = b""
+        self.cancel_reason = ""
+        self._buffer = b""
 
-    def data(self, payload: bytes) -> None:
-        messages, self._rest = split_messages(self._rest + payload)
-        for reply in map(pb.WatchResponse.FromString, messages):
-            self.created += reply.created
-            self.events += len(reply.events)
-            if reply.canceled:
-                why = reply.cancel_reason or f"compacted up to {reply.compact_revision}"
-                self.refusal = f"a watch was cancelled: {why}"
+    def on_data(self, payload: bytes) -> None:
+        messages, self._buffer = split_grpc_messages(self._buffer + payload)
+        for response in map(pb.WatchResponse.FromString, messages):
+            self.created += response.created
+            self.events += len(response.events)
+            if response.canceled:
+                reason = response.cancel_reason or f"compacted up to {response.compact_revision}"
+                self.cancel_reason = f"a watch was cancelled: {reason}"
 
 
-def _watch(client: Client, creations: list[bytes], over: Callable[[Watched], bool]) -> None:
+def _run_watches(
+    client: GrpcClient, requests: list[bytes], is_done: Callable[[WatchResponseCounter], bool]
+) -> None:
     """Create watches on one stream, as fast as flow control lets them go, and end them when what
     came is enough."""
-    body = Watched()
-    call = client.open(api.WATCH, body)
-    owed = [data_frames(call.stream, creation, end=False) for creation in creations]
+    body = WatchResponseCounter()
+    call = client.open_stream(api.WATCH, body)
+    unsent = [encode_data_frames(call.stream, request, end=False) for request in requests]
 
-    def turn() -> bool:
-        while owed and client.wire.connection.append(call.stream, owed[-1]):
-            owed.pop()
-        return call.ended is not None or bool(body.refusal) or over(body)
+    def send_and_check_done() -> bool:
+        while unsent and client.channel.connection.try_send_frame(call.stream, unsent[-1]):
+            unsent.pop()
+        return call.ended_at is not None or bool(body.cancel_reason) or is_done(body)
 
-    client.wait(turn, api.WATCH)
-    _judge([call])
+    client.wait_until(send_and_check_done, api.WATCH)
+    _raise_on_failure([call])
     client.cancel(call)
-    if body.refusal:
-        raise RpcError(Failure(call.stream, UNKNOWN, body.refusal))
+    if body.cancel_reason:
+        raise RpcError(StreamFailure(call.stream, UNKNOWN, body.cancel_reason))
 
 
-def _creation(create: pb.WatchCreateRequest) -> bytes:
-    return envelope(pb.WatchRequest(create_request=create).SerializeToString())
+def _encode_watch_create(create: pb.WatchCreateRequest) -> bytes:
+    return add_grpc_prefix(pb.WatchRequest(create_request=create).SerializeToString())
 
 
 @cache
-def _creations(count: int) -> list[bytes]:
-    return [_creation(pb.WatchCreateRequest(key=key)) for key in _keys(b"watched/", count)]
+def _encode_watch_creates(count: int) -> list[bytes]:
+    return [
+        _encode_watch_create(pb.WatchCreateRequest(key=key))
+        for key in _make_numbered_keys(b"watched/", count)
+    ]
 
 
-def watches(client: Client, store: Store) -> None:
-    _watch(client, _creations(store.watches), lambda body: body.created == store.watches)
+def create_many_watches(client: GrpcClient, dataset: AttackDataset) -> None:
+    _run_watches(
+        client,
+        _encode_watch_creates(dataset.watch_count),
+        lambda body: body.created == dataset.watch_count,
+    )
 
 
-def history(client: Client, store: Store) -> None:
-    create = pb.WatchCreateRequest(key=MANY, range_end=prefix_end(MANY), start_revision=1)
-    _watch(client, [_creation(create)], lambda body: body.events == store.keys)
+def watch_full_history(client: GrpcClient, dataset: AttackDataset) -> None:
+    create = pb.WatchCreateRequest(
+        key=MAIN_PREFIX, range_end=prefix_range_end(MAIN_PREFIX), start_revision=1
+    )
+    _run_watches(client, [_encode_watch_create(create)], lambda body: body.events == dataset.keys)
 
 
-def snapshots(client: Client, store: Store) -> None:
+def stall_snapshot_streams(client: GrpcClient, dataset: AttackDataset) -> None:
     """Backups on connections from which nothing is read until they are closed."""
-    port = client.wire.sock.getpeername()[1]
-    holders = [Client(port) for _ in range(SNAPSHOTS)]
-    bodies = [Skimmed() for _ in holders]
+    port = client.channel.sock.getpeername()[1]
+    clients = [GrpcClient(port) for _ in range(CONCURRENT_SNAPSHOTS)]
+    bodies = [ByteCountingSink() for _ in clients]
     try:
         calls = []
-        for holder, body in zip(holders, bodies, strict=True):
-            calls.append(holder.begin(api.SNAPSHOT, pb.SnapshotRequest(), body))
-            holder.wire.transmit()
-        time.sleep(HELD_SECONDS)
-        for holder in holders:
-            holder.settle(holder.wire.receive())
+        for stalled_client, body in zip(clients, bodies, strict=True):
+            calls.append(stalled_client.start_call(api.SNAPSHOT, pb.SnapshotRequest(), body))
+            stalled_client.channel.flush()
+        time.sleep(SNAPSHOT_HOLD_SECONDS)
+        for stalled_client in clients:
+            stalled_client.complete_calls(stalled_client.channel.receive())
     finally:
-        for holder in holders:
-            holder.close()
-    _judge(calls)
+        for stalled_client in clients:
+            stalled_client.close()
+    _raise_on_failure(calls)
     if not any(body.size for body in bodies):
         raise LoadError("no snapshot had begun")
 
 
-class Neighbour:
+class NoisyNeighbor:
     """One client that repeats an attack until it is stopped, in a process that nobody waits for.
 
-    ``answered`` and ``refused`` count its rounds, as of the last `look`; ``refusal`` is the last.
+    ``completed`` and ``rejected`` count its rounds, as of the last `poll_finished_rounds`; ``last_error`` is the last.
     """
 
-    def __init__(self, port: int, attack: Attack, store: Store) -> None:
+    def __init__(self, port: int, attack: Attack, dataset: AttackDataset) -> None:
         context = multiprocessing.get_context("spawn")
-        self.answered = self.refused = 0
-        self.refusal = ""
-        self._pipe, theirs = context.Pipe()
+        self.completed = self.rejected = 0
+        self.last_error = ""
+        self._pipe, child_pipe = context.Pipe()
         self._process = context.Process(
-            target=_repeat, args=(theirs, port, attack, store), daemon=True
+            target=_run_attack_loop, args=(child_pipe, port, attack, dataset), daemon=True
         )
         self._process.start()
-        theirs.close()
-        self._told()
+        child_pipe.close()
+        self._receive_result()
 
-    def begin(self) -> None:
+    def start_attack(self) -> None:
         self._pipe.send(None)
 
-    def look(self) -> int:
+    def poll_finished_rounds(self) -> int:
         """How many rounds are over. Raises LoadError if it had to give up."""
         while self._pipe.poll():
-            refusal = self._told()
-            if refusal:
-                self.refused += 1
-                self.refusal = refusal
+            error = self._receive_result()
+            if error:
+                self.rejected += 1
+                self.last_error = error
             else:
-                self.answered += 1
-        return self.answered + self.refused
+                self.completed += 1
+        return self.completed + self.rejected
 
-    def _told(self) -> str:
+    def _receive_result(self) -> str:
         try:
-            told = self._pipe.recv()
+            result = self._pipe.recv()
         except EOFError:
             raise LoadError("the neighbour's process has ended") from None
-        if isinstance(told, Exception):
-            raise LoadError(f"the neighbour gave up: {told}")
-        assert isinstance(told, str)
-        return told
+        if isinstance(result, Exception):
+            raise LoadError(f"the neighbour gave up: {result}")
+        assert isinstance(result, str)
+        return result
 
     def cpu_seconds(self) -> float:
         assert self._process.pid is not None
-        return cpu_seconds_of(self._process.pid)
+        return get_process_cpu_seconds(self._process.pid)
 
     def stop(self) -> None:
         """Let it end the round that it is at, as long as that is bearable: an etcd of 3.5.1 panics
         when a client goes away during its transaction."""
         self._pipe.send(None)
-        self._process.join(LAST_ROUND)
+        self._process.join(STOP_TIMEOUT_SECONDS)
 
     def close(self) -> None:
         self._process.kill()
@@ -337,23 +364,23 @@ class Neighbour:
         self._pipe.close()
 
 
-def _repeat(pipe: Connection, port: int, attack: Attack, store: Store) -> None:
+def _run_attack_loop(pipe: Connection, port: int, attack: Attack, dataset: AttackDataset) -> None:
     """The process: says when it is ready, is told to begin, then tells of each round why it was
     refused, or nothing, until it is told to stop."""
     os.nice(NICENESS)
     try:
-        client = Client(port)
+        client = GrpcClient(port)
         pipe.send("")
         pipe.recv()
         while not pipe.poll():
-            pipe.send(_refusal(client, attack, store))
+            pipe.send(_try_attack(client, attack, dataset))
     except (LoadError, OSError, ValueError) as error:
         pipe.send(error)
 
 
-def _refusal(client: Client, attack: Attack, store: Store) -> str:
+def _try_attack(client: GrpcClient, attack: Attack, dataset: AttackDataset) -> str:
     try:
-        attack(client, store)
+        attack(client, dataset)
     except RpcError as error:
         return str(error)
     return ""

@@ -18,66 +18,74 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from bench.__main__ import data_root, kvorum_of, say
-from bench.members import Member
-from kvorum.common.types import Item
+from bench.__main__ import create_data_root, find_kvorum_program, print_progress
+from bench.members import MemberProcess
+from kvorum.common.types import KeyValuePair
 from kvorum.member.backend import Bucket
-from kvorum.member.mvcc.kv import encode
-from kvorum.member.mvcc.revision import rev_key
-from kvorum.member.snap.bolt_writer import write_buckets
+from kvorum.member.mvcc.kv import encode_key_value
+from kvorum.member.mvcc.revision import encode_rev_key
+from kvorum.member.snap.bolt_writer import write_bolt_file
 
-VALUE: Final = 1000
+VALUE_BYTES: Final = 1000
 """Bytes of each value. They are random, so that nothing can be compressed."""
-BATCH: Final = 1000
-EVERY: Final = 0.05
+KEYS_PER_BATCH: Final = 1000
+POLL_INTERVAL_SECONDS: Final = 0.05
 """Seconds between two looks at the memory."""
 
 
-def make_store(path: Path, megabytes: int) -> int:
+def write_test_database(path: Path, megabytes: int) -> int:
     """Write a database as etcd has them. Returns the number of keys."""
-    keys = megabytes * 1_000_000 // VALUE
+    keys = megabytes * 1_000_000 // VALUE_BYTES
 
-    def batches() -> Iterator[list[Item]]:
-        for first in range(2, keys + 2, BATCH):
-            revisions = range(first, min(first + BATCH, keys + 2))
+    def generate_batches() -> Iterator[list[KeyValuePair]]:
+        for first in range(2, keys + 2, KEYS_PER_BATCH):
+            revisions = range(first, min(first + KEYS_PER_BATCH, keys + 2))
             yield [
-                (rev_key(at, 0), encode(b"key/%09d" % at, at, at, 1, os.urandom(VALUE), 0))
-                for at in revisions
+                (
+                    encode_rev_key(revision, 0),
+                    encode_key_value(
+                        b"key/%09d" % revision, revision, revision, 1, os.urandom(VALUE_BYTES), 0
+                    ),
+                )
+                for revision in revisions
             ]
 
-    buckets = {b.encode(): batches() if b is Bucket.KEY else [] for b in sorted(Bucket)}
-    write_buckets(path, buckets)
+    buckets = {b.encode(): generate_batches() if b is Bucket.KEY else [] for b in sorted(Bucket)}
+    write_bolt_file(path, buckets)
     return keys
 
 
-class Watched:
+class PeakMemoryMonitor:
     """The peak of anonymous memory, in MiB: of a process, and of all that it has started."""
 
     def __init__(self, pid: int) -> None:
-        self.own = self.all = 0.0
+        self.process_mib = self.total_mib = 0.0
         self._pid = pid
-        self.ended = threading.Event()
+        self.stopped = threading.Event()
 
     def run(self) -> None:
-        while not self.ended.wait(EVERY):
-            sizes = [_anonymous(pid) for pid in _family(self._pid)]
-            self.own, self.all = max(self.own, *sizes[:1]), max(self.all, sum(sizes))
+        while not self.stopped.wait(POLL_INTERVAL_SECONDS):
+            sizes = [_read_anonymous_mib(pid) for pid in _list_process_tree(self._pid)]
+            self.process_mib, self.total_mib = (
+                max(self.process_mib, *sizes[:1]),
+                max(self.total_mib, sum(sizes)),
+            )
 
 
-def _family(pid: int) -> list[int]:
-    found = [pid]
-    for parent in found:
+def _list_process_tree(pid: int) -> list[int]:
+    pids = [pid]
+    for parent in pids:
         for path in Path(f"/proc/{parent}/task").glob("*/children"):
-            found += map(int, _text(path).split())
-    return found
+            pids += map(int, _read_text_or_empty(path).split())
+    return pids
 
 
-def _anonymous(pid: int) -> float:
-    lines = _text(Path(f"/proc/{pid}/status")).splitlines()
+def _read_anonymous_mib(pid: int) -> float:
+    lines = _read_text_or_empty(Path(f"/proc/{pid}/status")).splitlines()
     return sum(int(line.split()[1]) / 1024 for line in lines if line.startswith("RssAnon"))
 
 
-def _text(path: Path) -> str:
+def _read_text_or_empty(path: Path) -> str:
     try:
         return path.read_text()
     except OSError:  # the process has ended
@@ -85,61 +93,64 @@ def _text(path: Path) -> str:
 
 
 @contextmanager
-def watched(pid: int, what: str) -> Iterator[None]:
+def report_time_and_memory(pid: int, label: str) -> Iterator[None]:
     """Say how long the body takes, and how much memory a process needs meanwhile."""
-    watch = Watched(pid)
-    thread = threading.Thread(target=watch.run)
+    monitor = PeakMemoryMonitor(pid)
+    thread = threading.Thread(target=monitor.run)
     thread.start()
-    began, used = time.perf_counter(), _used()
+    started_at, cpu = time.perf_counter(), _get_children_cpu_seconds()
     try:
         yield
     finally:
-        seconds = time.perf_counter() - began
-        watch.ended.set()
+        seconds = time.perf_counter() - started_at
+        monitor.stopped.set()
         thread.join()
     print(
-        f"{what}: {seconds:.1f} s, CPU of commands {_used() - used:.1f} s, anonymous memory"
-        f" {watch.own:.0f} MiB, with the processes it starts {watch.all:.0f} MiB"
+        f"{label}: {seconds:.1f} s, CPU of commands {_get_children_cpu_seconds() - cpu:.1f} s, anonymous memory"
+        f" {monitor.process_mib:.0f} MiB, with the processes it starts {monitor.total_mib:.0f} MiB"
     )
 
 
-def _used() -> float:
+def _get_children_cpu_seconds() -> float:
     """CPU seconds of the commands that have ended."""
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     return usage.ru_utime + usage.ru_stime
 
 
-def placed(member: Member) -> tuple[str, ...]:
+def build_restore_flags(member: MemberProcess) -> tuple[str, ...]:
     """Where a restored member is to be."""
     url = member.peer_url
     names = (f"--name={member.name}", f"--initial-cluster={member.name}={url}")
-    return (*names, f"--initial-advertise-peer-urls={url}", f"--data-dir={member.data}")
+    return (*names, f"--initial-advertise-peer-urls={url}", f"--data-dir={member.data_dir}")
 
 
-def measure(options: argparse.Namespace, root: Path) -> None:
-    program = kvorum_of(options)
+def measure_backup_and_restore(options: argparse.Namespace, root: Path) -> None:
+    program = find_kvorum_program(options)
     ctl, utl = (Path(program.command[0]).with_name(name) for name in ("kvorumctl", "kvorumutl"))
     archive = options.archive or f"file://{root}/archive"
-    say("making a store")
-    keys = make_store(root / "db", options.megabytes)
-    first = Member(program, root / "first", (f"--backup-to={archive}",))
-    second = Member(program, root / "second")
-    flags: tuple[str | Path, ...] = (root / "db", "--skip-hash-check", *placed(first))
+    print_progress("making a store")
+    keys = write_test_database(root / "db", options.megabytes)
+    source = MemberProcess(program, root / "first", (f"--backup-to={archive}",))
+    restored = MemberProcess(program, root / "second")
+    flags: tuple[str | Path, ...] = (root / "db", "--skip-hash-check", *build_restore_flags(source))
     subprocess.run((utl, "snapshot", "restore", *flags), check=True, capture_output=True)
-    first.start()
-    print(f"{keys:,} keys; the member at rest: {first.memory().anonymous:.0f} MiB")
-    with watched(first.pid, "full backup, read back"):
-        backup = (ctl, f"--endpoints=127.0.0.1:{first.port}", "--command-timeout=600s")
+    source.start()
+    print(f"{keys:,} keys; the member at rest: {source.read_memory_usage().anonymous:.0f} MiB")
+    with report_time_and_memory(source.pid, "full backup, read back"):
+        backup = (ctl, f"--endpoints=127.0.0.1:{source.port}", "--command-timeout=600s")
         subprocess.run((*backup, "backup", "now"), check=True)
-    first.stop()
-    began, used = time.perf_counter(), _used()
-    process = subprocess.Popen((utl, "restore", archive, "--yes", *placed(second)))
-    with watched(process.pid, "restored"):
+    source.stop()
+    started_at, cpu = time.perf_counter(), _get_children_cpu_seconds()
+    process = subprocess.Popen((utl, "restore", archive, "--yes", *build_restore_flags(restored)))
+    with report_time_and_memory(process.pid, "restored"):
         process.wait()
-    second.start()
-    seconds, used = time.perf_counter() - began, _used() - used + second.cpu_seconds()
-    print(f"from the archive to the first read: {seconds:.1f} s, of them CPU {used:.1f} s")
-    second.stop()
+    restored.start()
+    seconds, cpu = (
+        time.perf_counter() - started_at,
+        _get_children_cpu_seconds() - cpu + restored.cpu_seconds(),
+    )
+    print(f"from the archive to the first read: {seconds:.1f} s, of them CPU {cpu:.1f} s")
+    restored.stop()
 
 
 def main() -> None:
@@ -149,9 +160,9 @@ def main() -> None:
     parser.add_argument("--kvorum", help="server to measure")
     parser.add_argument("--data-root", type=Path, help="folder for all that is written")
     options = parser.parse_args()
-    root = data_root(options.data_root)
+    root = create_data_root(options.create_data_root)
     try:
-        measure(options, root)
+        measure_backup_and_restore(options, root)
     finally:
         shutil.rmtree(root, ignore_errors=True)
 

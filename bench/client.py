@@ -8,10 +8,10 @@ from typing import Final, TypeVar
 
 from google.protobuf.message import Message
 
-from bench.connection import Body, Failure
-from bench.frames import request_headers, stateless_block
-from bench.secure import token_of
-from bench.wire import LoadError, Loop, Wire
+from bench.connection import ResponseBody, StreamFailure
+from bench.frames import build_request_headers, encode_stateless_headers
+from bench.secure import get_auth_token
+from bench.wire import Channel, EpollLoop, LoadError
 from kvorum.common.pb import etcdserverpb as pb
 
 MessageType = TypeVar("MessageType", bound=Message)
@@ -22,7 +22,7 @@ DELETE_RANGE: Final = "/etcdserverpb.KV/DeleteRange"
 TXN: Final = "/etcdserverpb.KV/Txn"
 COMPACT: Final = "/etcdserverpb.KV/Compact"
 WATCH: Final = "/etcdserverpb.Watch/Watch"
-AUTH: Final = "/etcdserverpb.Auth/"
+AUTH_SERVICE: Final = "/etcdserverpb.Auth/"
 LEASE_GRANT: Final = "/etcdserverpb.Lease/LeaseGrant"
 LEASE_REVOKE: Final = "/etcdserverpb.Lease/LeaseRevoke"
 LEASE_KEEPALIVE: Final = "/etcdserverpb.Lease/LeaseKeepAlive"
@@ -39,118 +39,123 @@ MAX_TXN_OPS: Final = 100
 class RpcError(Exception):
     """A reply with a gRPC status other than OK."""
 
-    def __init__(self, failure: Failure) -> None:
+    def __init__(self, failure: StreamFailure) -> None:
         super().__init__(f"code {failure.code}: {failure.message}")
         self.code = failure.code
         self.message = failure.message
 
 
-class Call:
+class RpcCall:
     """A call under way."""
 
-    __slots__ = ("body", "ended", "failure", "started", "stream")
+    __slots__ = ("body", "ended_at", "failure", "started_at", "stream")
 
-    def __init__(self, stream: int, body: Body) -> None:
+    def __init__(self, stream: int, body: ResponseBody) -> None:
         self.stream = stream
         self.body = body
-        self.failure: Failure | None = None
-        self.started = time.perf_counter()
-        self.ended: float | None = None
+        self.failure: StreamFailure | None = None
+        self.started_at = time.perf_counter()
+        self.ended_at: float | None = None
 
-    def result(self, reply: type[MessageType]) -> MessageType:
+    def parse_response(self, response_type: type[MessageType]) -> MessageType:
         """The one message of the reply; raises RpcError, or LoadError when it is not one."""
         if self.failure is not None:
             raise RpcError(self.failure)
-        messages = self.body.messages()
+        messages = self.body.parse_messages()
         if len(messages) != 1:
             raise LoadError(f"{len(messages)} messages in the reply of a unary call")
-        return reply.FromString(messages[0])
+        return response_type.FromString(messages[0])
 
 
-class Client:
-    """Calls on one connection of its own, waiting for each (``call``) or in a Loop (``begin``)."""
+class GrpcClient:
+    """Calls on one connection of its own, waiting for each (``call``) or in a Loop (``start_call``)."""
 
     def __init__(self, port: int) -> None:
-        self.wire = Wire(port)
+        self.channel = Channel(port)
         self._authority = f"127.0.0.1:{port}"
-        self._token = token_of(port)
-        self._calls: dict[int, Call] = {}
-        self._loop: Loop | None = None
+        self._token = get_auth_token(port)
+        self._calls: dict[int, RpcCall] = {}
+        self._loop: EpollLoop | None = None
 
     def close(self) -> None:
         if self._loop is not None:
             self._loop.close()
-        self.wire.close()
+        self.channel.close()
 
-    def begin(self, path: str, request: Message, body: Body | None = None) -> Call:
-        """Queue a call; the owner of the wire's loop transmits it and calls ``settle``."""
-        call = self.open(path, Body() if body is None else body)
-        self.wire.connection.write(call.stream, request.SerializeToString(), end=True)
+    def start_call(self, path: str, request: Message, body: ResponseBody | None = None) -> RpcCall:
+        """Queue a call; the owner of the wire's loop transmits it and calls ``complete_calls``."""
+        call = self.open_stream(path, ResponseBody() if body is None else body)
+        self.channel.connection.send_message(call.stream, request.SerializeToString(), end=True)
         return call
 
-    def open(self, path: str, body: Body) -> Call:
+    def open_stream(self, path: str, body: ResponseBody) -> RpcCall:
         """Queue the head of a call; the caller writes the messages."""
-        block = stateless_block(request_headers(path, self._authority, self._token))
-        stream = self.wire.connection.start(block, body)
-        call = self._calls[stream] = Call(stream, body)
+        block = encode_stateless_headers(build_request_headers(path, self._authority, self._token))
+        stream = self.channel.connection.open_stream(block, body)
+        call = self._calls[stream] = RpcCall(stream, body)
         return call
 
-    def cancel(self, call: Call) -> None:
+    def cancel(self, call: RpcCall) -> None:
         """Reset a call's stream."""
         del self._calls[call.stream]
-        self.wire.connection.cancel(call.stream)
+        self.channel.connection.reset_stream(call.stream)
 
-    def settle(self, done: Iterable[int]) -> None:
+    def complete_calls(self, done: Iterable[int]) -> None:
         """Note which calls have ended."""
-        connection = self.wire.connection
+        connection = self.channel.connection
         for stream in done:
-            self._end(stream, None)
+            self._finish_call(stream, None)
         for failure in connection.failures:
-            self._end(failure.stream, failure)
+            self._finish_call(failure.stream, failure)
         connection.failures.clear()
 
-    def _end(self, stream: int, failure: Failure | None) -> None:
+    def _finish_call(self, stream: int, failure: StreamFailure | None) -> None:
         call = self._calls.pop(stream, None)
         if call is not None:
             call.failure = failure
-            call.ended = time.perf_counter()
-            self.wire.connection.forget(stream)
+            call.ended_at = time.perf_counter()
+            self.channel.connection.discard_stream(stream)
 
     def call(
-        self, path: str, request: Message, reply: type[MessageType], *, timeout: float = 60.0
+        self,
+        path: str,
+        request: Message,
+        response_type: type[MessageType],
+        *,
+        timeout: float = 60.0,
     ) -> MessageType:
         """One call, waited for. Raises RpcError, or LoadError after ``timeout`` seconds."""
-        call = self.begin(path, request)
-        self.wait(lambda: call.ended is not None, path, timeout)
-        return call.result(reply)
+        call = self.start_call(path, request)
+        self.wait_until(lambda: call.ended_at is not None, path, timeout)
+        return call.parse_response(response_type)
 
-    def wait(self, over: Callable[[], bool], path: str, timeout: float = 60.0) -> None:
-        """Send and receive until ``over`` says so, which may queue more to be sent.
+    def wait_until(self, is_done: Callable[[], bool], path: str, timeout: float = 60.0) -> None:
+        """Send and receive until ``is_done`` says so, which may queue more to be sent.
 
         Raises LoadError after ``timeout`` seconds; ``path`` is for its text."""
         if self._loop is None:
-            self._loop = Loop()
-            self._loop.add([self.wire])
+            self._loop = EpollLoop()
+            self._loop.add([self.channel])
         deadline = time.perf_counter() + timeout
-        while not over():
-            left = deadline - time.perf_counter()
-            if left <= 0:
+        while not is_done():
+            remaining = deadline - time.perf_counter()
+            if remaining <= 0:
                 raise LoadError(f"no reply to {path} within {timeout:.0f} s")
-            self._loop.send(self.wire)
-            for _, done in self._loop.turn(left):
-                self.settle(done)
-        if self.wire.connection.out:
-            self._loop.send(self.wire)
+            self._loop.flush_channel(self.channel)
+            for _, done in self._loop.poll(remaining):
+                self.complete_calls(done)
+        if self.channel.connection.out:
+            self._loop.flush_channel(self.channel)
 
-    def count(self, prefix: bytes) -> int:
+    def count_keys(self, prefix: bytes) -> int:
         """How many keys begin with ``prefix``."""
-        request = pb.RangeRequest(key=prefix, range_end=prefix_end(prefix), count_only=True)
+        request = pb.RangeRequest(key=prefix, range_end=prefix_range_end(prefix), count_only=True)
         return int(self.call(RANGE, request, pb.RangeResponse).count)
 
-    def status(self) -> pb.StatusResponse:
+    def get_status(self) -> pb.StatusResponse:
         return self.call(STATUS, pb.StatusRequest(), pb.StatusResponse)
 
-    def fill(self, keys: Iterable[bytes], value: bytes) -> None:
+    def put_keys(self, keys: Iterable[bytes], value: bytes) -> None:
         """Put all keys, many in a transaction."""
         batch: list[pb.RequestOp] = []
         for key in keys:
@@ -162,7 +167,7 @@ class Client:
             self.call(TXN, pb.TxnRequest(success=batch), pb.TxnResponse)
 
 
-def prefix_end(prefix: bytes) -> bytes:
+def prefix_range_end(prefix: bytes) -> bytes:
     """The end of the range of all keys with a prefix, which must not end with 0xff."""
     if not prefix or prefix[-1] == 255:
         raise ValueError(f"a prefix without a simple end: {prefix!r}")

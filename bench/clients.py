@@ -13,39 +13,43 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from bench.client import Client
-from bench.load import ClosedLoop, Load, OpenLoop
-from bench.measure import Sample
-from bench.members import Member, Program, busy_seconds
-from bench.runner import EXPECTED, Outcome, Say
-from bench.sources import puts
-from bench.wire import LoadError, Loop
-from bench.workloads import Settings
-from tests.harness.cached import environment
+from bench.client import GrpcClient
+from bench.load import ClosedLoopGenerator, LoadSession, OpenLoopGenerator
+from bench.measure import RoundMetrics
+from bench.members import MemberProcess, ServerProgram, get_machine_cpu_seconds
+from bench.runner import EXPECTED_ERRORS, ProgressLogger, WorkloadResult
+from bench.sources import make_put_source
+from bench.wire import EpollLoop, LoadError
+from bench.workloads import BenchmarkSettings
+from tests.harness.cached import ensure_virtualenv
 
-REPOSITORY: Final = Path(__file__).resolve().parent.parent
-OURS: Final = "kvorum"
-ASYNC: Final = {"aetcd": "aetcd", "etcd3aio": "etcd3aio", OURS: "kvorum_async"}
-BLOCKING: Final = {"etcd-sdk-python": "pyetcd", "etcd3gw": "etcd3gw", OURS: "kvorum_blocking"}
+REPO_ROOT: Final = Path(__file__).resolve().parent.parent
+KVORUM_LABEL: Final = "kvorum"
+ASYNC_DRIVERS: Final = {"aetcd": "aetcd", "etcd3aio": "etcd3aio", KVORUM_LABEL: "kvorum_async"}
+BLOCKING_DRIVERS: Final = {
+    "etcd-sdk-python": "pyetcd",
+    "etcd3gw": "etcd3gw",
+    KVORUM_LABEL: "kvorum_blocking",
+}
 """Each client's name, and its module in `bench.drivers`."""
-LABELS: Final = (*list(ASYNC)[:-1], *BLOCKING)
-COLUMNS: Final = ("rate", "client_us")
+CLIENT_LABELS: Final = (*list(ASYNC_DRIVERS)[:-1], *BLOCKING_DRIVERS)
+OVERVIEW_METRICS: Final = ("rate", "client_us")
 
-RATE: Final = 1_000
+LIVE_EVENTS_PER_SECOND: Final = 1_000
 """Events a second, where they come as they happen."""
-STORED: Final = 10_000
+HISTORY_EVENTS_PER_SECOND: Final = 10_000
 """Events for each second of a measurement, where they have happened already."""
-PATIENCE: Final = 30.0
+GRACE_SECONDS: Final = 30.0
 """Seconds that a client may take longer than it is measured."""
 
 
 @dataclass(frozen=True, slots=True)
-class Work:
-    """One comparison; ``do`` says what each client has to do."""
+class ClientWorkload:
+    """One comparison; ``operation`` says what each client has to do."""
 
     name: str
     title: str
-    do: str
+    operation: str
     drivers: dict[str, str]
 
     @property
@@ -54,139 +58,170 @@ class Work:
         return list(self.drivers)
 
 
-def works() -> list[Work]:
+def list_client_workloads() -> list[ClientWorkload]:
     """All of ``--clients``."""
-    found = []
-    for form, how, clients in (
-        ("async", "100 at a time", ASYNC),
-        ("blocking", "one after the other", BLOCKING),
+    workloads = []
+    for mode, concurrency, clients in (
+        ("async", "100 at a time", ASYNC_DRIVERS),
+        ("blocking", "one after the other", BLOCKING_DRIVERS),
     ):
-        found += [
-            Work(f"{form}-put", f"puts, {how}", "put", clients),
-            Work(f"{form}-get", f"gets, {how}", "get", clients),
-            Work(f"{form}-watch", f"events at {RATE:,}/s", "watch", clients),
-            Work(f"{form}-history", "events of the past", "history", clients),
+        workloads += [
+            ClientWorkload(f"{mode}-put", f"puts, {concurrency}", "put", clients),
+            ClientWorkload(f"{mode}-get", f"gets, {concurrency}", "get", clients),
+            ClientWorkload(
+                f"{mode}-watch", f"events at {LIVE_EVENTS_PER_SECOND:,}/s", "watch", clients
+            ),
+            ClientWorkload(f"{mode}-history", "events of the past", "history", clients),
         ]
-    return found
+    return workloads
 
 
-def environment_of_others() -> Path:
+def install_other_clients() -> Path:
     """The Python that has the other clients. They have requirements of their own, so it is made for
     them, once. LoadError if that fails."""
-    programs, why = environment(REPOSITORY / "tests/interop/requirements/clients.txt")
-    if programs is None:
-        raise LoadError(why)
-    return Path(programs, "python")
+    bin_dir, reason = ensure_virtualenv(REPO_ROOT / "tests/interop/requirements/clients.txt")
+    if bin_dir is None:
+        raise LoadError(reason)
+    return Path(bin_dir, "python")
 
 
-class Comparison:
+class ClientBenchmark:
     """Drives the clients in turn, all on one server."""
 
-    def __init__(self, member: Member, settings: Settings, say: Say) -> None:
+    def __init__(
+        self, member: MemberProcess, settings: BenchmarkSettings, log: ProgressLogger
+    ) -> None:
         self._member = member
         self._settings = settings
-        self._say = say
-        self._others = environment_of_others()
-        self._written = 0
+        self._log = log
+        self._other_python = install_other_clients()
+        self._prefix_count = 0
 
-    def run(self, work: Work) -> Outcome:
+    def run(self, workload: ClientWorkload) -> WorkloadResult:
         """All rounds. Each begins with another client."""
-        outcome = Outcome(work.name, work.title)
-        labels = work.labels
+        result = WorkloadResult(workload.name, workload.title)
+        labels = workload.labels
         for number in range(self._settings.rounds):
             first = number % len(labels)
             for label in (*labels[first:], *labels[:first]):
-                if label not in outcome.errors:
-                    self._one(work, label, outcome)
-        self._say(f"{work.name} is done")
-        return outcome
+                if label not in result.errors:
+                    self._run_round(workload, label, result)
+        self._log(f"{workload.name} is done")
+        return result
 
-    def _one(self, work: Work, label: str, outcome: Outcome) -> None:
-        python = sys.executable if label == OURS else str(self._others)
-        command = [python, "-m", f"bench.drivers.{work.drivers[label]}", str(self._member.port)]
-        measure = {"watch": self._watch, "history": self._history}.get(work.do, self._calls)
+    def _run_round(self, workload: ClientWorkload, label: str, result: WorkloadResult) -> None:
+        python = sys.executable if label == KVORUM_LABEL else str(self._other_python)
+        command = [python, "-m", f"bench.drivers.{workload.drivers[label]}", str(self._member.port)]
+        measure = {"watch": self._measure_live_watch, "history": self._measure_history_watch}.get(
+            workload.operation, self._measure_calls
+        )
         try:
-            sample = measure(command, work.do)
-        except EXPECTED as error:
-            outcome.errors[label] = str(error)
+            sample = measure(command, workload.operation)
+        except EXPECTED_ERRORS as error:
+            result.errors[label] = str(error)
         else:
-            outcome.samples.setdefault(label, []).append(sample)
+            result.samples.setdefault(label, []).append(sample)
 
-    def _calls(self, command: list[str], do: str) -> Sample:
-        return self._drive([*command, do, str(self._settings.seconds)])
+    def _measure_calls(self, command: list[str], operation: str) -> RoundMetrics:
+        return self._run_driver([*command, operation, str(self._settings.seconds)])
 
-    def _watch(self, command: list[str], do: str) -> Sample:
+    def _measure_live_watch(self, command: list[str], operation: str) -> RoundMetrics:
         """Events that are made while the client watches."""
         prefix = self._new_prefix()
-        watching = [*command, "watch", prefix, str(self._revision()), str(self._events(RATE))]
-        return self._drive(watching, lambda: self._put(prefix, self._events(RATE), RATE))
+        watch_command = [
+            *command,
+            "watch",
+            prefix,
+            str(self._get_revision()),
+            str(self._compute_event_count(LIVE_EVENTS_PER_SECOND)),
+        ]
+        return self._run_driver(
+            watch_command,
+            lambda: self._send_puts(
+                prefix, self._compute_event_count(LIVE_EVENTS_PER_SECOND), LIVE_EVENTS_PER_SECOND
+            ),
+        )
 
-    def _history(self, command: list[str], do: str) -> Sample:
+    def _measure_history_watch(self, command: list[str], operation: str) -> RoundMetrics:
         """Events that were made before the client came."""
-        prefix, after = self._new_prefix(), self._revision()
-        self._put(prefix, self._events(STORED))
-        watching = [*command, "watch", prefix, str(after), str(self._events(STORED))]
-        return self._drive(watching)
+        prefix, after = self._new_prefix(), self._get_revision()
+        self._send_puts(prefix, self._compute_event_count(HISTORY_EVENTS_PER_SECOND))
+        watch_command = [
+            *command,
+            "watch",
+            prefix,
+            str(after),
+            str(self._compute_event_count(HISTORY_EVENTS_PER_SECOND)),
+        ]
+        return self._run_driver(watch_command)
 
-    def _events(self, rate: int) -> int:
+    def _compute_event_count(self, rate: int) -> int:
         return max(100, int(rate * self._settings.seconds))
 
     def _new_prefix(self) -> str:
-        self._written += 1
-        return f"watched/{self._written}/"
+        self._prefix_count += 1
+        return f"watched/{self._prefix_count}/"
 
-    def _revision(self) -> int:
-        with closing(Client(self._member.port)) as client:
-            return int(client.status().header.revision)
+    def _get_revision(self) -> int:
+        with closing(GrpcClient(self._member.port)) as client:
+            return int(client.get_status().header.revision)
 
-    def _put(self, prefix: str, events: int, rate: float = 0) -> None:
+    def _send_puts(self, prefix: str, events: int, rate: float = 0) -> None:
         """So many puts, as fast as they are answered or at a rate."""
-        loop = Loop()
+        loop = EpollLoop()
         try:
-            load = Load(loop, [self._member.port], 10, puts(prefix.encode()), False)
+            load = LoadSession(
+                loop, [self._member.port], 10, make_put_source(prefix.encode()), False
+            )
             if rate:
-                OpenLoop(load, rate).run(0, events / rate + 0.1)
+                OpenLoopGenerator(load, rate).run(0, events / rate + 0.1)
             else:
-                ClosedLoop(load, 10).send(events)
+                ClosedLoopGenerator(load, 10).send_requests(events)
         finally:
             loop.close()
 
-    def _drive(self, command: list[str], meanwhile: Callable[[], None] = lambda: None) -> Sample:
+    def _run_driver(
+        self, command: list[str], on_ready: Callable[[], None] = lambda: None
+    ) -> RoundMetrics:
         """Run a client, and return what it says of itself. Once it has begun, do something."""
-        began, before = time.perf_counter(), self._others_used()
+        started_at, before = time.perf_counter(), self._get_unrelated_cpu_seconds()
         with subprocess.Popen(
-            command, cwd=REPOSITORY, bufsize=0, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+            command, cwd=REPO_ROOT, bufsize=0, stdout=subprocess.PIPE, stderr=subprocess.PIPE
         ) as process:
             try:
                 assert process.stdout is not None
                 if process.stdout.readline():
-                    meanwhile()
-                said, complaint = process.communicate(timeout=self._settings.seconds + PATIENCE)
+                    on_ready()
+                stdout, stderr = process.communicate(timeout=self._settings.seconds + GRACE_SECONDS)
             except subprocess.TimeoutExpired:
                 raise LoadError("does not come to an end: it has lost calls or events") from None
             finally:
                 process.kill()
         if process.returncode != 0:
-            raise LoadError(complaint.decode().strip().rpartition("\n")[2][-200:])
-        sample: Sample = json.loads(said)
-        used = self._others_used() - before
-        return {**sample, "others_busy": max(0.0, used / (time.perf_counter() - began))}
+            raise LoadError(stderr.decode().strip().rpartition("\n")[2][-200:])
+        sample: RoundMetrics = json.loads(stdout)
+        used = self._get_unrelated_cpu_seconds() - before
+        return {**sample, "others_busy": max(0.0, used / (time.perf_counter() - started_at))}
 
-    def _others_used(self) -> float:
+    def _get_unrelated_cpu_seconds(self) -> float:
         """CPU seconds of all but the server, the clients and this process."""
         clients = resource.getrusage(resource.RUSAGE_CHILDREN)
-        ours = self._member.cpu_seconds() + time.process_time()
-        return busy_seconds() - ours - clients.ru_utime - clients.ru_stime
+        benchmark_cpu = self._member.cpu_seconds() + time.process_time()
+        return get_machine_cpu_seconds() - benchmark_cpu - clients.ru_utime - clients.ru_stime
 
 
-def compare(
-    program: Program, root: Path, settings: Settings, works: Sequence[Work], say: Say
-) -> list[Outcome]:
+def run_client_comparison(
+    program: ServerProgram,
+    root: Path,
+    settings: BenchmarkSettings,
+    workloads: Sequence[ClientWorkload],
+    log: ProgressLogger,
+) -> list[WorkloadResult]:
     """Each of the works, all on one server."""
-    member = Member(program, root / "clients")
+    member = MemberProcess(program, root / "clients")
     try:
         member.start()
-        comparison = Comparison(member, settings, say)
-        return [comparison.run(work) for work in works]
+        comparison = ClientBenchmark(member, settings, log)
+        return [comparison.run(workload) for workload in workloads]
     finally:
-        member.discard()
+        member.stop_and_delete()

@@ -10,45 +10,51 @@ from typing import Final, TypeVar
 
 from google.protobuf.message import Message
 
-from bench.client import STATUS, Client, RpcError
-from bench.members import POLL, START_TIMEOUT, Member, Memory, Program
+from bench.client import STATUS, GrpcClient, RpcError
+from bench.members import (
+    POLL_INTERVAL_SECONDS,
+    START_TIMEOUT_SECONDS,
+    MemberProcess,
+    MemoryUsage,
+    ServerProgram,
+)
 from bench.wire import LoadError
 from kvorum.common.pb import etcdserverpb as pb
 
-SIZE: Final = 3
-FLAGS: Final = ("--heartbeat-interval=100", "--election-timeout=1000")
+CLUSTER_SIZE: Final = 3
+CLUSTER_FLAGS: Final = ("--heartbeat-interval=100", "--election-timeout=1000")
 """Of every member, so that failovers can be compared. Milliseconds."""
 
 MEMBER_ADD: Final = "/etcdserverpb.Cluster/MemberAdd"
 MEMBER_REMOVE: Final = "/etcdserverpb.Cluster/MemberRemove"
-RETRY: Final = 0.05
+RETRY_INTERVAL_SECONDS: Final = 0.05
 """Seconds between two attempts at a change of the members, which may be refused for a while."""
 
-ReplyType = TypeVar("ReplyType", bound=Message)
+ResponseT = TypeVar("ResponseT", bound=Message)
 
 
 class Cluster:
-    """A cluster of three. ``port`` is that of the leader, as of the last `settle`."""
+    """A cluster of three. ``port`` is that of the leader, as of the last `wait_until_stable`."""
 
-    def __init__(self, program: Program, root: Path, flags: Sequence[str] = ()) -> None:
+    def __init__(self, program: ServerProgram, root: Path, flags: Sequence[str] = ()) -> None:
         self.program = program
         self._root = root
-        self._flags = (*FLAGS, *flags)
-        self._leader = 0
-        self._learners = 0
-        self.members = [self._member(f"m{number}") for number in range(SIZE)]
+        self._flags = (*CLUSTER_FLAGS, *flags)
+        self._leader_index = 0
+        self._learner_count = 0
+        self.members = [self._create_member(f"m{index}") for index in range(CLUSTER_SIZE)]
         for member in self.members:
-            member.join(self.members, "new")
+            member.set_initial_cluster(self.members, "new")
 
-    def _member(self, name: str) -> Member:
-        return Member(self.program, self._root / name, self._flags, name)
-
-    @property
-    def leader(self) -> Member:
-        return self.members[self._leader]
+    def _create_member(self, name: str) -> MemberProcess:
+        return MemberProcess(self.program, self._root / name, self._flags, name)
 
     @property
-    def followers(self) -> list[Member]:
+    def leader(self) -> MemberProcess:
+        return self.members[self._leader_index]
+
+    @property
+    def followers(self) -> list[MemberProcess]:
         return [member for member in self.members if member is not self.leader]
 
     @property
@@ -62,114 +68,120 @@ class Cluster:
 
     def start(self) -> float:
         """Start all; returns the seconds until each has answered a linearizable get."""
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         for member in self.members:
             member.spawn()
         for member in self.members:
-            member.wait()
-        return time.perf_counter() - began
+            member.wait_until_ready()
+        return time.perf_counter() - started_at
 
-    def renew(self) -> None:
+    def wipe_and_restart(self) -> None:
         """Begin again with nothing."""
         self.stop()
         for member in self.members:
-            shutil.rmtree(member.data)
+            shutil.rmtree(member.data_dir)
         self.start()
-        self.settle()
+        self.wait_until_stable()
 
-    def settle(self) -> None:
+    def wait_until_stable(self) -> None:
         """Find the leader, and wait until all members have applied what it has."""
-        self._leader = self._find_leader()
+        self._leader_index = self._find_leader()
         for follower in self.followers:
-            self._await_applied(follower)
+            self._wait_for_catch_up(follower)
 
     def _find_leader(self) -> int:
-        deadline = time.perf_counter() + START_TIMEOUT
+        deadline = time.perf_counter() + START_TIMEOUT_SECONDS
         while time.perf_counter() < deadline:
-            for number, member in enumerate(self.members):
-                status = status_of(member)
+            for index, member in enumerate(self.members):
+                status = get_member_status(member)
                 if status.leader == status.header.member_id:
-                    return number
-            time.sleep(POLL)
+                    return index
+            time.sleep(POLL_INTERVAL_SECONDS)
         raise LoadError(f"{self.program.label} has no leader")
 
-    def _await_applied(self, member: Member) -> None:
+    def _wait_for_catch_up(self, member: MemberProcess) -> None:
         """Wait until a member has applied what the leader has by now. The revision does not tell:
         an etcd before 3.5.3 that was killed under load may have lost a write for good."""
-        target = status_of(self.leader).raftAppliedIndex
-        deadline = time.perf_counter() + START_TIMEOUT
-        while status_of(member).raftAppliedIndex < target:
+        target = get_member_status(self.leader).raftAppliedIndex
+        deadline = time.perf_counter() + START_TIMEOUT_SECONDS
+        while get_member_status(member).raftAppliedIndex < target:
             if time.perf_counter() > deadline:
                 raise LoadError(f"{member.name} of {self.program.label} does not catch up")
-            time.sleep(POLL)
+            time.sleep(POLL_INTERVAL_SECONDS)
 
     def stop(self) -> float:
         """All at once; returns the seconds."""
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         for member in self.members:
             member.stop()
-        return time.perf_counter() - began
+        return time.perf_counter() - started_at
 
-    def discard(self) -> None:
+    def stop_and_delete(self) -> None:
         for member in self.members:
-            member.discard()
+            member.stop_and_delete()
         shutil.rmtree(self._root, ignore_errors=True)
 
     def cpu_seconds(self) -> float:
         """Of all members together."""
         return sum(member.cpu_seconds() for member in self.members)
 
-    def memory(self) -> Memory:
+    def read_memory_usage(self) -> MemoryUsage:
         """Of all members together; the peaks need not have been at one time."""
-        parts = [member.memory() for member in self.members]
-        return Memory(
-            sum(part.resident for part in parts),
-            sum(part.peak for part in parts),
-            sum(part.anonymous for part in parts),
+        usages = [member.read_memory_usage() for member in self.members]
+        return MemoryUsage(
+            sum(usage.resident for usage in usages),
+            sum(usage.peak for usage in usages),
+            sum(usage.anonymous for usage in usages),
         )
 
-    def add_learner(self) -> tuple[int, Member]:
+    def add_learner(self) -> tuple[int, MemberProcess]:
         """Have a learner in the configuration, not started yet; its id, and the member."""
-        learner = self._member(f"learner{self._learners}")
-        self._learners += 1
-        learner.join([*self.members, learner], "existing")
+        learner = self._create_member(f"learner{self._learner_count}")
+        self._learner_count += 1
+        learner.set_initial_cluster([*self.members, learner], "existing")
         request = pb.MemberAddRequest(peerURLs=[learner.peer_url], isLearner=True)
-        reply = self._change(MEMBER_ADD, request, pb.MemberAddResponse)
-        return int(reply.member.ID), learner
+        response = self._change_membership(MEMBER_ADD, request, pb.MemberAddResponse)
+        return int(response.member.ID), learner
 
-    def remove(self, member: int) -> None:
-        self._change(MEMBER_REMOVE, pb.MemberRemoveRequest(ID=member), pb.MemberRemoveResponse)
+    def remove_member(self, member_id: int) -> None:
+        self._change_membership(
+            MEMBER_REMOVE, pb.MemberRemoveRequest(ID=member_id), pb.MemberRemoveResponse
+        )
 
-    def _change(self, path: str, request: Message, reply: type[ReplyType]) -> ReplyType:
+    def _change_membership(
+        self, path: str, request: Message, response_type: type[ResponseT]
+    ) -> ResponseT:
         """A change of the members. etcd refuses one as long as a member was connected too short."""
-        deadline = time.perf_counter() + START_TIMEOUT
+        deadline = time.perf_counter() + START_TIMEOUT_SECONDS
         while True:
             try:
-                return with_client(self.port, lambda client: client.call(path, request, reply))
+                return run_with_client(
+                    self.port, lambda client: client.call(path, request, response_type)
+                )
             except RpcError as error:
                 if "unhealthy" not in error.message or time.perf_counter() > deadline:
                     raise
-                time.sleep(RETRY)
+                time.sleep(RETRY_INTERVAL_SECONDS)
 
 
-def status_of(member: Member) -> pb.StatusResponse:
+def get_member_status(member: MemberProcess) -> pb.StatusResponse:
     """The member's own view; an empty one if it does not answer yet. LoadError if it has ended."""
-    member.check()
+    member.raise_if_exited()
     try:
-        return with_client(
+        return run_with_client(
             member.port, lambda client: client.call(STATUS, pb.StatusRequest(), pb.StatusResponse)
         )
     except (OSError, LoadError, RpcError):
         return pb.StatusResponse(leader=1)
 
 
-Result = TypeVar("Result")
+ResultT = TypeVar("ResultT")
 
 
-def with_client(port: int, use: Callable[[Client], Result]) -> Result:
+def run_with_client(port: int, action: Callable[[GrpcClient], ResultT]) -> ResultT:
     """Do something on a connection of its own."""
-    client = Client(port)
+    client = GrpcClient(port)
     try:
-        return use(client)
+        return action(client)
     finally:
         client.close()

@@ -12,132 +12,140 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from bench import sources
-from bench.client import PUT, Call, Client
-from bench.cluster import Cluster, status_of
-from bench.load import Load, OpenLoop, Record, quiet
-from bench.measure import Sample
-from bench.members import Member, Program, Server
+from bench.client import PUT, GrpcClient, RpcCall
+from bench.cluster import Cluster, get_member_status
+from bench.load import LoadSession, OpenLoopGenerator, RequestTimings, gc_disabled
+from bench.measure import RoundMetrics
+from bench.members import MemberProcess, ServerProgram, ServerUnderTest
 from bench.sources import VALUE
 from bench.stats import percentile
-from bench.wire import LoadError, Loop
+from bench.wire import EpollLoop, LoadError
 from bench.workloads import (
-    Settings,
-    Unary,
+    BenchmarkSettings,
+    UnaryWorkload,
     Workload,
-    everybody,
-    fill_one,
-    follower,
-    leader,
-    refusals,
-    send,
+    count_overload_rejections,
+    put_single_key,
+    run_with_client,
+    select_all_ports,
+    select_follower_port,
+    select_leader_port,
+    send_requests,
     verify_puts,
-    with_client,
 )
 from kvorum.common.pb import etcdserverpb as pb
 
-FAILOVERS: Final = 6
+MIN_FAILOVERS: Final = 6
 """At least so many in all rounds together."""
 
-PUT_EVERY: Final = 0.01
+PUT_INTERVAL_SECONDS: Final = 0.01
 """Seconds between two attempts to put while there is no leader."""
 
-FAILOVER_TIMEOUT: Final = 60.0
-MISSED: Final = 100_000
-OFFERED: Final = 1_000
+FAILOVER_TIMEOUT_SECONDS: Final = 60.0
+MISSED_PUTS: Final = 100_000
+DEFAULT_PUT_RATE: Final = 1_000
 """Puts/s to the leader while a member catches up, unless told otherwise: well below what either can
 do."""
 
-IDLE_SECONDS: Final = 5.0
-LEAST_WINDOW: Final = 1.0
+BASELINE_SECONDS: Final = 5.0
+MIN_WINDOW_SECONDS: Final = 1.0
 """Seconds that count as 'meanwhile' even if the member is there earlier."""
 
-CATCH_UP_TIMEOUT: Final = 600.0
-LOOK_EVERY: Final = 0.05
+CATCH_UP_TIMEOUT_SECONDS: Final = 600.0
+POLL_INTERVAL_SECONDS: Final = 0.05
 """Seconds between two looks at the member that catches up, and at the leader's memory."""
 
-BIG_VALUE: Final = 5_000
-BIG_BULK: Final = 3
+BIG_VALUE_BYTES: Final = 5_000
+BIG_VALUES_PER_TXN: Final = 3
 """Values in one transaction, which just fits one frame."""
 
-LOG_IS_KEPT: Final = "--snapshot-count=1000000"
+KEEP_LOG_FLAG: Final = "--snapshot-count=1000000"
 """Of the flags that come twice the last one counts."""
 
-IN_MEMORY_TOO: Final = "--snapshot-catchup-entries=1000000"
+KEEP_MEMORY_LOG_FLAG: Final = "--snapshot-catchup-entries=1000000"
 """Since 3.6 the log in memory, which is what followers get, is cut more often than snapshots are
 taken. Releases before do not know the flag, and do not need it."""
 
-TO: Final = {"leader": leader, "follower": follower, "spread": everybody}
+PORT_SELECTORS: Final = {
+    "leader": select_leader_port,
+    "follower": select_follower_port,
+    "spread": select_all_ports,
+}
 
 
-class Failover:
+class FailoverWorkload:
     """kill -9 of the leader, and the time until the first put through another member is answered
     that was sent after it."""
 
     name = "cluster-failover"
     title = "kill -9 of the leader until the first put through another member"
 
-    def prepare(self, member: Server) -> None:
+    def prepare(self, server: ServerUnderTest) -> None:
         """Nothing to fill."""
 
-    def round(self, member: Server, number: int, settings: Settings) -> Sample:
-        assert isinstance(member, Cluster)
-        taken = []
-        for _ in range(-(-FAILOVERS // settings.rounds)):
-            member.settle()
-            taken.append(_fail_over(member) * 1e3)
-        return {"failover_ms": percentile(sorted(taken), 50), "failover_max_ms": max(taken)}
+    def run_round(
+        self, server: ServerUnderTest, round_number: int, settings: BenchmarkSettings
+    ) -> RoundMetrics:
+        assert isinstance(server, Cluster)
+        durations = []
+        for _ in range(-(-MIN_FAILOVERS // settings.rounds)):
+            server.wait_until_stable()
+            durations.append(_measure_failover(server) * 1e3)
+        return {"failover_ms": percentile(sorted(durations), 50), "failover_max_ms": max(durations)}
 
 
-def _fail_over(cluster: Cluster) -> float:
+def _measure_failover(cluster: Cluster) -> float:
     """Seconds. The killed member is started again afterwards."""
     victim = cluster.leader
-    loop = Loop()
-    clients = [Client(follower.port) for follower in cluster.followers]
+    loop = EpollLoop()
+    clients = [GrpcClient(follower.port) for follower in cluster.followers]
     try:
-        loop.add([client.wire for client in clients])
-        began = time.perf_counter()
+        loop.add([client.channel for client in clients])
+        started_at = time.perf_counter()
         victim.kill()
-        taken = _first_put(loop, clients) - began
+        elapsed = _put_until_success(loop, clients) - started_at
     finally:
         loop.close()
     victim.start()
-    return taken
+    return elapsed
 
 
-def _first_put(loop: Loop, clients: list[Client]) -> float:
+def _put_until_success(loop: EpollLoop, clients: list[GrpcClient]) -> float:
     """When the first of many puts was answered with OK. A put that is under way to a dead leader
     is lost, so there is a new one every few milliseconds."""
-    by_wire = {client.wire: client for client in clients}
-    calls: list[Call] = []
+    by_channel = {client.channel: client for client in clients}
+    calls: list[RpcCall] = []
     due = time.perf_counter()
-    until = due + FAILOVER_TIMEOUT
-    while due < until:
+    deadline = due + FAILOVER_TIMEOUT_SECONDS
+    while due < deadline:
         for client in clients:
-            calls.append(client.begin(PUT, pb.PutRequest(key=b"failover", value=VALUE)))
-            loop.send(client.wire)
-        due += PUT_EVERY
-        while loop.sleep(due - time.perf_counter()):
-            for wire, done in loop.turn(0):
-                by_wire[wire].settle(done)
-                loop.send(wire)
-            answered = [c.ended for c in calls if c.ended is not None and c.failure is None]
-            if answered:
-                return min(answered)
-    raise LoadError(f"no put was answered for {FAILOVER_TIMEOUT:.0f} s after the leader's end")
+            calls.append(client.start_call(PUT, pb.PutRequest(key=b"failover", value=VALUE)))
+            loop.flush_channel(client.channel)
+        due += PUT_INTERVAL_SECONDS
+        while loop.wait_readable(due - time.perf_counter()):
+            for channel, done in loop.poll(0):
+                by_channel[channel].complete_calls(done)
+                loop.flush_channel(channel)
+            end_times = [c.ended_at for c in calls if c.ended_at is not None and c.failure is None]
+            if end_times:
+                return min(end_times)
+    raise LoadError(
+        f"no put was answered for {FAILOVER_TIMEOUT_SECONDS:.0f} s after the leader's end"
+    )
 
 
 @dataclass(frozen=True, slots=True)
-class Late:
-    """A member that has something to catch up with. ``start`` brings it up, ``clean`` takes it
+class LaggingMember:
+    """A member that has something to catch up with. ``start`` brings it up, ``clean_up`` takes it
     away again if it does not belong to the cluster."""
 
-    member: Member
+    member: MemberProcess
     start: Callable[[], object]
-    clean: Callable[[], None]
+    clean_up: Callable[[], None]
 
 
 @contextmanager
-def prompt_threads() -> Iterator[None]:
+def fast_thread_switching() -> Iterator[None]:
     """With threads that do not keep one another waiting for long."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(0.0002)
@@ -147,35 +155,35 @@ def prompt_threads() -> Iterator[None]:
         sys.setswitchinterval(before)
 
 
-class Behind(Protocol):
+class LagScenario(Protocol):
     """How a member comes to be behind."""
 
     def prepare(self, cluster: Cluster) -> None: ...
-    def late(self, cluster: Cluster, number: int) -> Late: ...
+    def create_lagging_member(self, cluster: Cluster, number: int) -> LaggingMember: ...
 
 
-class NewLearner:
+class NewLearnerScenario:
     """A learner joins that has nothing, while the leader has ``megabytes`` in values."""
 
     def __init__(self, megabytes: int) -> None:
-        self._puts = megabytes * 10**6 // BIG_VALUE
+        self._puts = megabytes * 10**6 // BIG_VALUE_BYTES
 
     def prepare(self, cluster: Cluster) -> None:
-        value = VALUE * (BIG_VALUE // len(VALUE) + 1)
-        source = sources.Bulk(b"learner/", value[:BIG_VALUE], BIG_BULK)
-        send(cluster, source, self._puts // BIG_BULK, wires=4, depth=4)
+        value = VALUE * (BIG_VALUE_BYTES // len(VALUE) + 1)
+        source = sources.BulkPutSource(b"learner/", value[:BIG_VALUE_BYTES], BIG_VALUES_PER_TXN)
+        send_requests(cluster, source, self._puts // BIG_VALUES_PER_TXN, connections=4, depth=4)
 
-    def late(self, cluster: Cluster, number: int) -> Late:
-        id_, learner = cluster.add_learner()
+    def create_lagging_member(self, cluster: Cluster, number: int) -> LaggingMember:
+        learner_id, learner = cluster.add_learner()
 
-        def clean() -> None:
-            cluster.remove(id_)
-            learner.discard()
+        def clean_up() -> None:
+            cluster.remove_member(learner_id)
+            learner.stop_and_delete()
 
-        return Late(learner, learner.spawn, clean)
+        return LaggingMember(learner, learner.spawn, clean_up)
 
 
-class Missed:
+class FollowerOutageScenario:
     """A follower was down during ``puts`` puts.
 
     Each time in a cluster that begins: a member replays its whole log when it is started, and a
@@ -188,189 +196,209 @@ class Missed:
     def prepare(self, cluster: Cluster) -> None:
         """Nothing to fill."""
 
-    def late(self, cluster: Cluster, number: int) -> Late:
-        cluster.renew()
+    def create_lagging_member(self, cluster: Cluster, number: int) -> LaggingMember:
+        cluster.wipe_and_restart()
         follower = cluster.followers[0]
         follower.stop()
-        send(cluster, sources.puts(b"missed/%d/" % number), self._puts)
-        return Late(follower, follower.spawn, lambda: None)
+        send_requests(cluster, sources.make_put_source(b"missed/%d/" % number), self._puts)
+        return LaggingMember(follower, follower.spawn, lambda: None)
 
 
 @dataclass(frozen=True, slots=True)
-class CatchUp:
+class CatchUpWorkload:
     """A member that is behind comes up, while puts go to the leader at a fixed rate."""
 
     name: str
     title: str
-    behind: Behind
-    offered: int = OFFERED
-    log_is_kept: bool = False
+    scenario: LagScenario
+    put_rate: int = DEFAULT_PUT_RATE
+    keep_log: bool = False
 
-    def prepare(self, member: Server) -> None:
-        assert isinstance(member, Cluster)
-        member.settle()
-        self.behind.prepare(member)
+    def prepare(self, server: ServerUnderTest) -> None:
+        assert isinstance(server, Cluster)
+        server.wait_until_stable()
+        self.scenario.prepare(server)
 
-    def round(self, member: Server, number: int, settings: Settings) -> Sample:
-        assert isinstance(member, Cluster)
-        late = self.behind.late(member, number)
-        prefix = b"%s/%d/" % (self.name.encode(), number)
-        loop = Loop()
+    def run_round(
+        self, server: ServerUnderTest, round_number: int, settings: BenchmarkSettings
+    ) -> RoundMetrics:
+        assert isinstance(server, Cluster)
+        lagging = self.scenario.create_lagging_member(server, round_number)
+        prefix = b"%s/%d/" % (self.name.encode(), round_number)
+        loop = EpollLoop()
         try:
-            load = Load(loop, member.ports[:1], 10, sources.puts(prefix), settings.indexed)
-            watch = _Watch(member.leader, late.member)
-            record = watch.run(load, self.offered, late.start)
+            load = LoadSession(
+                loop, server.ports[:1], 10, sources.make_put_source(prefix), settings.indexed
+            )
+            monitor = _CatchUpMonitor(server.leader, lagging.member)
+            timings = monitor.run(load, self.put_rate, lagging.start)
         finally:
             loop.close()
-        refused = refusals(load.failures)
-        with_client(member, lambda client: verify_puts(client, prefix, load.good))
-        late.clean()
-        return {**watch.sample(record), "refused": float(refused)}
+        rejected = count_overload_rejections(load.failures)
+        run_with_client(server, lambda client: verify_puts(client, prefix, load.ok_count))
+        lagging.clean_up()
+        return {**monitor.compute_metrics(timings), "refused": float(rejected)}
 
 
-class _Watch:
+class _CatchUpMonitor:
     """Looks at the member that catches up and at the leader's memory, while load is offered.
 
     The looking is a thread's, and goes on all the time: a member that is busy with starting takes
     its time to answer, and the requests must not wait for that.
     """
 
-    def __init__(self, leader: Member, late: Member) -> None:
+    def __init__(self, leader: MemberProcess, lagging: MemberProcess) -> None:
         self._leader = leader
-        self._late = late
-        self._target = 0
-        self._started = self._ended = 0.0
-        self._before = leader.memory()
-        self._most = 0.0
-        self._failed: Exception | None = None
-        self._over = threading.Event()
+        self._lagging = lagging
+        self._target_revision = 0
+        self._started_at = self._ended_at = 0.0
+        self._initial_memory = leader.read_memory_usage()
+        self._peak_anonymous = 0.0
+        self._error: Exception | None = None
+        self._stopped = threading.Event()
 
-    def run(self, load: Load, rate: int, start: Callable[[], object]) -> Record:
+    def run(self, load: LoadSession, rate: int, start: Callable[[], object]) -> RequestTimings:
         """Offer load before, while and after the member catches up."""
-        looking = threading.Thread(target=self._look)
+        poller = threading.Thread(target=self._poll_members)
         load.strict = False
-        with quiet(), prompt_threads():
-            looking.start()
+        with gc_disabled(), fast_thread_switching():
+            poller.start()
             try:
-                return self._offer(OpenLoop(load, rate), start)
+                return self._generate_load(OpenLoopGenerator(load, rate), start)
             finally:
-                self._over.set()
-                looking.join()
+                self._stopped.set()
+                poller.join()
 
-    def _offer(self, offered: OpenLoop, start: Callable[[], object]) -> Record:
-        offered.start()
-        offered.turn_for(IDLE_SECONDS)
-        self._leader.reset_peak()
-        self._before = self._leader.memory()
-        self._most = self._before.anonymous
-        self._target = status_of(self._leader).header.revision
-        self._started = time.perf_counter()
+    def _generate_load(
+        self, generator: OpenLoopGenerator, start: Callable[[], object]
+    ) -> RequestTimings:
+        generator.start()
+        generator.run_for(BASELINE_SECONDS)
+        self._leader.reset_peak_memory()
+        self._initial_memory = self._leader.read_memory_usage()
+        self._peak_anonymous = self._initial_memory.anonymous
+        self._target_revision = get_member_status(self._leader).header.revision
+        self._started_at = time.perf_counter()
         start()
-        offered.turn_until(self._is_there)
-        offered.turn_for(LEAST_WINDOW)
-        return offered.drain()
+        generator.run_until(self._has_caught_up)
+        generator.run_for(MIN_WINDOW_SECONDS)
+        return generator.drain()
 
-    def _is_there(self) -> bool:
-        if self._failed is not None:
-            raise self._failed
-        if time.perf_counter() - self._started > CATCH_UP_TIMEOUT:
-            raise LoadError(f"the member did not catch up within {CATCH_UP_TIMEOUT:.0f} s")
-        return bool(self._ended)
+    def _has_caught_up(self) -> bool:
+        if self._error is not None:
+            raise self._error
+        if time.perf_counter() - self._started_at > CATCH_UP_TIMEOUT_SECONDS:
+            raise LoadError(f"the member did not catch up within {CATCH_UP_TIMEOUT_SECONDS:.0f} s")
+        return bool(self._ended_at)
 
-    def _look(self) -> None:
+    def _poll_members(self) -> None:
         """The thread."""
         try:
-            while not self._over.wait(LOOK_EVERY):
-                self._most = max(self._most, self._leader.memory().anonymous)
+            while not self._stopped.wait(POLL_INTERVAL_SECONDS):
+                self._peak_anonymous = max(
+                    self._peak_anonymous, self._leader.read_memory_usage().anonymous
+                )
                 # Looked at before it is started, too, which costs the same.
-                late = self._started > 0.0  # it may be started while the leader is asked
-                revision = status_of(self._late if late else self._leader).header.revision
-                if late and not self._ended and revision >= self._target:
-                    self._ended = time.perf_counter()
+                has_started = self._started_at > 0.0  # it may be started while the leader is asked
+                revision = get_member_status(
+                    self._lagging if has_started else self._leader
+                ).header.revision
+                if has_started and not self._ended_at and revision >= self._target_revision:
+                    self._ended_at = time.perf_counter()
         except (LoadError, OSError) as error:
-            self._failed = error
+            self._error = error
 
-    def sample(self, record: Record) -> Sample:
+    def compute_metrics(self, timings: RequestTimings) -> RoundMetrics:
         """Latencies of the requests that ended before, and of those that could be delayed."""
-        until = max(self._ended, self._started + LEAST_WINDOW)
-        rows = list(zip(record.began, record.latencies, strict=True))
-        before = [latency for began, latency in rows if began + latency <= self._started]
-        meanwhile = [
-            latency for began, latency in rows if began < until and began + latency > self._started
+        window_end = max(self._ended_at, self._started_at + MIN_WINDOW_SECONDS)
+        rows = list(zip(timings.start_times, timings.latencies, strict=True))
+        before = [
+            latency for started_at, latency in rows if started_at + latency <= self._started_at
         ]
-        idle, busy = (percentile(sorted(part), 99) * 1e3 for part in (before, meanwhile))
+        during = [
+            latency
+            for started_at, latency in rows
+            if started_at < window_end and started_at + latency > self._started_at
+        ]
+        idle, busy = (percentile(sorted(part), 99) * 1e3 for part in (before, during))
         return {
-            "seconds": self._ended - self._started,
+            "seconds": self._ended_at - self._started_at,
             "before_p99_ms": idle,
             "during_p99_ms": busy,
             "p99_times": busy / idle,
-            "stall_ms": max(meanwhile) * 1e3,
-            "growth_mib": self._leader.memory().peak - self._before.resident,
-            "growth_anonymous_mib": self._most - self._before.anonymous,
+            "stall_ms": max(during) * 1e3,
+            "growth_mib": self._leader.read_memory_usage().peak - self._initial_memory.resident,
+            "growth_anonymous_mib": self._peak_anonymous - self._initial_memory.anonymous,
         }
 
 
-def _puts(connections: int, depth: int, where: str) -> Unary:
-    return Unary(
-        f"cluster-put-{connections}x{depth}{_suffix(where)}",
-        f"three members: put 256 B, {connections} connections x {depth}, {where}",
+def _make_put_workload(connections: int, depth: int, target: str) -> UnaryWorkload:
+    return UnaryWorkload(
+        f"cluster-put-{connections}x{depth}{_format_name_suffix(target)}",
+        f"three members: put 256 B, {connections} connections x {depth}, {target}",
         connections,
         depth,
-        sources.puts,
+        sources.make_put_source,
         verify=verify_puts,
-        to=TO[where],
+        select_ports=PORT_SELECTORS[target],
     )
 
 
-def _suffix(where: str) -> str:
-    return "" if where == "leader" else f"-{where}"
+def _format_name_suffix(target: str) -> str:
+    return "" if target == "leader" else f"-{target}"
 
 
-def _gets(where: str) -> Unary:
-    return Unary(
-        f"cluster-get{_suffix(where)}",
-        f"three members: linearizable get of one key, 10 x 10, {where}",
+def _make_get_workload(target: str) -> UnaryWorkload:
+    return UnaryWorkload(
+        f"cluster-get{_format_name_suffix(target)}",
+        f"three members: linearizable get of one key, 10 x 10, {target}",
         10,
         10,
-        lambda prefix: sources.one_get(b"one", len(VALUE), serializable=False),
-        fill=fill_one,
-        to=TO[where],
+        lambda prefix: sources.make_single_key_get_source(b"one", len(VALUE), serializable=False),
+        fill=put_single_key,
+        select_ports=PORT_SELECTORS[target],
     )
 
 
-def of_clusters(megabytes: int, offered: int = OFFERED) -> list[Workload]:
-    """The workloads of ``--cluster``; ``megabytes`` is what a learner has to get, and ``offered``
+def list_cluster_workloads(megabytes: int, put_rate: int = DEFAULT_PUT_RATE) -> list[Workload]:
+    """The workloads of ``--cluster``; ``megabytes`` is what a learner has to get, and ``put_rate``
     how many puts/s go on while members catch up."""
     return [
-        *(_puts(1, 1, where) for where in ("leader", "follower")),
-        *(_puts(number, 10, where) for number in (10, 100) for where in ("leader", "spread")),
-        *(_gets(where) for where in ("spread", "leader")),
-        Failover(),
-        CatchUp(
+        *(_make_put_workload(1, 1, target) for target in ("leader", "follower")),
+        *(
+            _make_put_workload(connections, 10, target)
+            for connections in (10, 100)
+            for target in ("leader", "spread")
+        ),
+        *(_make_get_workload(target) for target in ("spread", "leader")),
+        FailoverWorkload(),
+        CatchUpWorkload(
             "cluster-missed",
-            f"a follower restarted after {MISSED:,} missed entries, {offered:,} puts/s",
-            Missed(MISSED),
-            offered,
-            log_is_kept=True,
+            f"a follower restarted after {MISSED_PUTS:,} missed entries, {put_rate:,} puts/s",
+            FollowerOutageScenario(MISSED_PUTS),
+            put_rate,
+            keep_log=True,
         ),
-        CatchUp(
+        CatchUpWorkload(
             "cluster-compacted",
-            f"the same, the entries being compacted, {offered:,} puts/s",
-            Missed(MISSED),
-            offered,
+            f"the same, the entries being compacted, {put_rate:,} puts/s",
+            FollowerOutageScenario(MISSED_PUTS),
+            put_rate,
         ),
-        CatchUp(
+        CatchUpWorkload(
             "cluster-learner",
-            f"a learner gets {megabytes:,} MB, {offered:,} puts/s",
-            NewLearner(megabytes),
-            offered,
+            f"a learner gets {megabytes:,} MB, {put_rate:,} puts/s",
+            NewLearnerScenario(megabytes),
+            put_rate,
         ),
     ]
 
 
-def cluster_for(program: Program, root: Path, workload: Workload) -> Server:
+def create_cluster(program: ServerProgram, root: Path, workload: Workload) -> ServerUnderTest:
     """What the workload is to run on."""
-    if not getattr(workload, "log_is_kept", False):
+    if not getattr(workload, "keep_log", False):
         return Cluster(program, root)
-    older = program.release() < (3, 6)
-    return Cluster(program, root, (LOG_IS_KEPT,) if older else (LOG_IS_KEPT, IN_MEMORY_TOO))
+    before_3_6 = program.get_major_minor() < (3, 6)
+    return Cluster(
+        program, root, (KEEP_LOG_FLAG,) if before_3_6 else (KEEP_LOG_FLAG, KEEP_MEMORY_LOG_FLAG)
+    )

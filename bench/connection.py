@@ -17,15 +17,15 @@ import hpack
 from bench import frames
 from bench.frames import DATA, END_HEADERS, END_STREAM, HEADERS, MAX_WINDOW
 
-RECEIVE_WINDOW: Final = 16 * 2**20
+RECEIVE_WINDOW_BYTES: Final = 16 * 2**20
 """Credit per stream: a unary reply below this needs no window update."""
 
-INITIAL_REPLY: Final = -1
+INITIAL_HEADERS: Final = -1
 """A header block that opens a good reply: status 200, gRPC, no grpc-status yet."""
 
 NO_STATUS: Final = -2
 
-KNOWN_BLOCKS: Final = 256
+MAX_CACHED_BLOCKS: Final = 256
 """Bound of the remembered header blocks; a server uses a handful."""
 
 CANCELLED: Final = 1
@@ -33,7 +33,7 @@ UNKNOWN: Final = 2
 INTERNAL: Final = 13
 UNAVAILABLE: Final = 14
 
-_unpack = frames.HEAD.unpack_from
+_unpack_frame_header = frames.FRAME_HEADER.unpack_from
 
 
 class ProtocolError(Exception):
@@ -41,7 +41,7 @@ class ProtocolError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class StreamFailure:
     """A stream that ended otherwise than with grpc-status 0."""
 
     stream: int
@@ -49,13 +49,13 @@ class Failure:
     message: str
 
 
-class Sink(Protocol):
+class DataSink(Protocol):
     """Takes the DATA payloads of one stream."""
 
-    def data(self, payload: bytes) -> None: ...
+    def on_data(self, payload: bytes) -> None: ...
 
 
-class Body:
+class ResponseBody:
     """A sink that keeps a reply's messages."""
 
     __slots__ = ("_chunks",)
@@ -63,44 +63,44 @@ class Body:
     def __init__(self) -> None:
         self._chunks: list[bytes] = []
 
-    def data(self, payload: bytes) -> None:
+    def on_data(self, payload: bytes) -> None:
         self._chunks.append(payload)
 
-    def messages(self) -> list[bytes]:
+    def parse_messages(self) -> list[bytes]:
         """The messages received; raises ValueError when bytes of an unfinished one are left."""
-        messages, rest = frames.split_messages(b"".join(self._chunks))
+        messages, rest = frames.split_grpc_messages(b"".join(self._chunks))
         if rest:
             raise ValueError(f"{len(rest)} bytes after the last whole message")
         return messages
 
-    def whole(self) -> list[bytes]:
+    def parse_complete_messages(self) -> list[bytes]:
         """The messages received so far, without an unfinished one at the end."""
-        return frames.split_messages(b"".join(self._chunks))[0]
+        return frames.split_grpc_messages(b"".join(self._chunks))[0]
 
 
-class _Upload:
+class _PendingRequestBody:
     """A request body that waits for flow-control credit."""
 
-    __slots__ = ("credit", "end", "rest")
+    __slots__ = ("credit", "end", "unsent")
 
     def __init__(self, credit: int) -> None:
         self.credit = credit
-        self.rest = b""
+        self.unsent = b""
         self.end = False
 
 
-class Connection:
-    """One connection. The owner sends ``take()`` to the peer and feeds what the peer sent.
+class Http2Connection:
+    """One connection. The owner sends ``take_output()`` to the peer and feeds what the peer sent.
 
     ``window`` is the peer's credit for the connection: whoever appends requests to ``out`` without
-    ``start`` subtracts their DATA bytes himself and keeps it above zero. ``failures`` grows
+    ``open_stream`` subtracts their DATA bytes himself and keeps it above zero. ``failures`` grows
     until the owner empties it. Streams in ``sinks`` have their payloads passed on.
     """
 
     __slots__ = (
-        "_blocks",
-        "_continued",
         "_decoder",
+        "_header_cache",
+        "_partial_headers",
         "_stream_credit",
         "_tail",
         "_unacknowledged",
@@ -108,38 +108,42 @@ class Connection:
         "failures",
         "goaway",
         "max_streams",
-        "next_id",
+        "next_stream_id",
         "out",
         "peer_stream_window",
-        "received",
+        "received_bytes",
         "sinks",
         "window",
     )
 
     def __init__(self) -> None:
-        wanted = {
+        settings = {
             frames.SETTINGS_ENABLE_PUSH: 0,
-            frames.SETTINGS_INITIAL_WINDOW_SIZE: RECEIVE_WINDOW,
+            frames.SETTINGS_INITIAL_WINDOW_SIZE: RECEIVE_WINDOW_BYTES,
         }
-        raised = MAX_WINDOW - frames.DEFAULT_WINDOW
-        self.out = [frames.PREFACE, frames.settings(wanted), frames.window_update(0, raised)]
-        self.next_id = 1
+        increment = MAX_WINDOW - frames.DEFAULT_WINDOW
+        self.out = [
+            frames.PREFACE,
+            frames.encode_settings(settings),
+            frames.encode_window_update(0, increment),
+        ]
+        self.next_stream_id = 1
         self.window = frames.DEFAULT_WINDOW
         self.peer_stream_window = frames.DEFAULT_WINDOW
         self.max_streams = MAX_WINDOW
-        self.received = 0
-        self.failures: list[Failure] = []
+        self.received_bytes = 0
+        self.failures: list[StreamFailure] = []
         self.goaway: str | None = None
-        self.sinks: dict[int, Sink] = {}
+        self.sinks: dict[int, DataSink] = {}
         self._tail = b""
         self._unacknowledged = 0
         self._stream_credit: dict[int, int] = {}
-        self._uploads: dict[int, _Upload] = {}
-        self._continued: tuple[int, int, bytes] | None = None
+        self._uploads: dict[int, _PendingRequestBody] = {}
+        self._partial_headers: tuple[int, int, bytes] | None = None
         self._decoder = hpack.Decoder()
-        self._blocks: dict[bytes, int] = {}
+        self._header_cache: dict[bytes, int] = {}
 
-    def take(self) -> bytes:
+    def take_output(self) -> bytes:
         """The bytes to send, which are forgotten here."""
         data = b"".join(self.out)
         self.out.clear()
@@ -147,70 +151,70 @@ class Connection:
 
     # Sending
 
-    def start(self, block: bytes, sink: Sink | None = None) -> int:
-        """Open a stream; its messages follow with ``write``. Returns the stream id."""
-        stream = self.next_id
-        self.next_id += 2
-        self.out.append(frames.frame(HEADERS, END_HEADERS, stream, block))
-        self._uploads[stream] = _Upload(self.peer_stream_window)
+    def open_stream(self, block: bytes, sink: DataSink | None = None) -> int:
+        """Open a stream; its messages follow with ``send_message``. Returns the stream id."""
+        stream = self.next_stream_id
+        self.next_stream_id += 2
+        self.out.append(frames.encode_frame(HEADERS, END_HEADERS, stream, block))
+        self._uploads[stream] = _PendingRequestBody(self.peer_stream_window)
         if sink is not None:
             self.sinks[stream] = sink
         return stream
 
-    def write(self, stream: int, message: bytes, *, end: bool = False) -> None:
+    def send_message(self, stream: int, message: bytes, *, end: bool = False) -> None:
         """Send one message, now or as the peer's flow control allows."""
         upload = self._uploads[stream]
-        upload.rest += frames.envelope(message)
+        upload.unsent += frames.add_grpc_prefix(message)
         upload.end = end
-        self._pump(stream, upload)
+        self._flush_upload(stream, upload)
 
-    def append(self, stream: int, data: bytes) -> bool:
+    def try_send_frame(self, stream: int, data: bytes) -> bool:
         """Send one ready DATA frame of a stream if credit allows; returns whether it did."""
         upload = self._uploads[stream]
-        size = len(data) - frames.HEAD.size
-        if upload.rest or size > upload.credit or size > self.window:
+        size = len(data) - frames.FRAME_HEADER.size
+        if upload.unsent or size > upload.credit or size > self.window:
             return False
         upload.credit -= size
         self.window -= size
         self.out.append(data)
         return True
 
-    def finish(self, stream: int) -> None:
+    def end_request(self, stream: int) -> None:
         """End the request side of a stream after what was written."""
         upload = self._uploads[stream]
         upload.end = True
-        self._pump(stream, upload)
+        self._flush_upload(stream, upload)
 
-    def request(self, block: bytes, message: bytes, sink: Sink | None = None) -> int:
+    def send_unary_request(self, block: bytes, message: bytes, sink: DataSink | None = None) -> int:
         """A whole unary request of any size. Returns the stream id."""
-        stream = self.start(block, sink)
-        self.write(stream, message, end=True)
+        stream = self.open_stream(block, sink)
+        self.send_message(stream, message, end=True)
         return stream
 
-    def cancel(self, stream: int) -> None:
+    def reset_stream(self, stream: int) -> None:
         """Reset a stream; nothing more is reported of it."""
-        self.forget(stream)
+        self.discard_stream(stream)
         code = struct.pack(">I", 8)
-        self.out.append(frames.frame(frames.RST_STREAM, 0, stream, code))
+        self.out.append(frames.encode_frame(frames.RST_STREAM, 0, stream, code))
 
-    def forget(self, stream: int) -> None:
+    def discard_stream(self, stream: int) -> None:
         """Drop what is kept of a stream."""
         self.sinks.pop(stream, None)
         self._uploads.pop(stream, None)
         self._stream_credit.pop(stream, None)
 
-    def unsent(self, stream: int) -> int:
+    def count_unsent_bytes(self, stream: int) -> int:
         """Bytes of the stream's request that wait for credit."""
         upload = self._uploads.get(stream)
-        return 0 if upload is None else len(upload.rest)
+        return 0 if upload is None else len(upload.unsent)
 
-    def _pump(self, stream: int, upload: _Upload) -> None:
-        size = max(0, min(len(upload.rest), upload.credit, self.window))
-        ended = upload.end and size == len(upload.rest)
+    def _flush_upload(self, stream: int, upload: _PendingRequestBody) -> None:
+        size = max(0, min(len(upload.unsent), upload.credit, self.window))
+        ended = upload.end and size == len(upload.unsent)
         if size or ended:
-            payload = upload.rest[:size]
-            self.out.append(frames.data_frames(stream, payload, end=ended))
-            upload.rest = upload.rest[size:]
+            payload = upload.unsent[:size]
+            self.out.append(frames.encode_data_frames(stream, payload, end=ended))
+            upload.unsent = upload.unsent[size:]
             upload.credit -= size
             self.window -= size
         if ended:
@@ -226,89 +230,89 @@ class Connection:
         if self._tail:
             data = self._tail + data
         end = len(data)
-        position = payload = 0
+        position = data_bytes = 0
         done: list[int] = []
-        blocks = self._blocks
+        blocks = self._header_cache
         sinks = self.sinks
         while end - position >= 9:
-            head, flags, stream = _unpack(data, position)
-            after = position + 9 + (head >> 8)
-            if after > end:
+            length_type, flags, stream = _unpack_frame_header(data, position)
+            frame_end = position + 9 + (length_type >> 8)
+            if frame_end > end:
                 break
-            kind = head & 255
+            kind = length_type & 255
             if kind == HEADERS:
                 # Flags 4 and 5 alone: a whole block without padding or priority.
-                block = data[position + 9 : after]
+                block = data[position + 9 : frame_end]
                 code = blocks.get(block, NO_STATUS) if flags & ~1 == END_HEADERS else NO_STATUS
                 if code == 0 and flags & END_STREAM:
                     done.append(stream)
-                elif code != INITIAL_REPLY or flags & END_STREAM:
-                    self._headers(stream, flags, block, done)
+                elif code != INITIAL_HEADERS or flags & END_STREAM:
+                    self._on_headers_frame(stream, flags, block, done)
             elif kind == DATA:
-                payload += head >> 8
+                data_bytes += length_type >> 8
                 if flags or stream in sinks:
-                    self._data(stream, flags, data[position + 9 : after])
+                    self._on_data_frame(stream, flags, data[position + 9 : frame_end])
             else:
-                self._control(kind, flags, stream, data[position + 9 : after], done)
-            position = after
+                self._on_control_frame(kind, flags, stream, data[position + 9 : frame_end], done)
+            position = frame_end
         self._tail = data[position:]
-        if payload:
-            self._credit(payload)
+        if data_bytes:
+            self._replenish_window(data_bytes)
         if done and (sinks or self._uploads):
-            self._ended(done)
+            self._clean_up_streams(done)
         return done
 
-    def _credit(self, payload: int) -> None:
+    def _replenish_window(self, data_bytes: int) -> None:
         """Give the connection's window back when half of it is used."""
-        self.received += payload
-        self._unacknowledged += payload
+        self.received_bytes += data_bytes
+        self._unacknowledged += data_bytes
         if self._unacknowledged > MAX_WINDOW // 2:
-            self.out.append(frames.window_update(0, self._unacknowledged))
+            self.out.append(frames.encode_window_update(0, self._unacknowledged))
             self._unacknowledged = 0
 
-    def _ended(self, done: list[int]) -> None:
+    def _clean_up_streams(self, done: list[int]) -> None:
         for stream in done:
             self._uploads.pop(stream, None)
             self._stream_credit.pop(stream, None)
 
-    def _data(self, stream: int, flags: int, payload: bytes) -> None:
+    def _on_data_frame(self, stream: int, flags: int, payload: bytes) -> None:
         size = len(payload)
         if flags & frames.PADDED:
             payload = payload[1 : size - payload[0]]
         sink = self.sinks.get(stream)
         if sink is not None:
-            sink.data(payload)
+            sink.on_data(payload)
             used = self._stream_credit.get(stream, 0) + size
-            if used > RECEIVE_WINDOW // 2:
-                self.out.append(frames.window_update(stream, used))
+            if used > RECEIVE_WINDOW_BYTES // 2:
+                self.out.append(frames.encode_window_update(stream, used))
                 used = 0
             self._stream_credit[stream] = used
         if flags & END_STREAM:
-            self._fail(stream, INTERNAL, "the reply ended without trailers")
+            self._fail_stream(stream, INTERNAL, "the reply ended without trailers")
 
-    def _fail(self, stream: int, code: int, message: str) -> None:
-        self.failures.append(Failure(stream, code, message))
-        self.forget(stream)
+    def _fail_stream(self, stream: int, code: int, message: str) -> None:
+        self.failures.append(StreamFailure(stream, code, message))
+        self.discard_stream(stream)
 
-    def _headers(self, stream: int, flags: int, block: bytes, done: list[int]) -> None:
+    def _on_headers_frame(self, stream: int, flags: int, block: bytes, done: list[int]) -> None:
         if flags & frames.PADDED:
             block = block[1 : len(block) - block[0]]
-        if flags & frames.PRIORITIZED:
+        if flags & frames.PRIORITY_FLAG:
             block = block[5:]
         if not flags & END_HEADERS:
-            self._continued = (stream, flags, block)
+            self._partial_headers = (stream, flags, block)
             return
-        meaning, message = self._decode(block)
+        status, message = self._decode_headers(block)
         if flags & END_STREAM:
-            if meaning == 0:
+            if status == 0:
                 done.append(stream)
             else:
-                code = INTERNAL if meaning in (INITIAL_REPLY, NO_STATUS) else meaning
-                self._fail(stream, code, message or "trailers without grpc-status")
-        elif meaning != INITIAL_REPLY:
-            self._fail(stream, INTERNAL, message or "a reply that does not begin as gRPC's")
+                code = INTERNAL if status in (INITIAL_HEADERS, NO_STATUS) else status
+                self._fail_stream(stream, code, message or "trailers without grpc-status")
+        elif status != INITIAL_HEADERS:
+            self._fail_stream(stream, INTERNAL, message or "a reply that does not begin as gRPC's")
 
-    def _decode(self, block: bytes) -> tuple[int, str]:
+    def _decode_headers(self, block: bytes) -> tuple[int, str]:
         """What a block says, which is remembered as long as the dynamic table stays as it is."""
         table = self._decoder.header_table
         before = (list(table.dynamic_entries), table.maxsize)
@@ -317,45 +321,51 @@ class Connection:
         except hpack.HPACKError as error:
             raise ProtocolError(f"a header block that cannot be decoded: {error}") from error
         changed = before != (list(table.dynamic_entries), table.maxsize)
-        if changed or len(self._blocks) >= KNOWN_BLOCKS:
-            self._blocks.clear()
-        meaning, message = judge(fields)
-        if meaning in (0, INITIAL_REPLY) and not changed:
-            self._blocks[block] = meaning
-        return meaning, message
+        if changed or len(self._header_cache) >= MAX_CACHED_BLOCKS:
+            self._header_cache.clear()
+        status, message = classify_response_headers(fields)
+        if status in (0, INITIAL_HEADERS) and not changed:
+            self._header_cache[block] = status
+        return status, message
 
-    def _control(self, kind: int, flags: int, stream: int, payload: bytes, done: list[int]) -> None:
+    def _on_control_frame(
+        self, kind: int, flags: int, stream: int, payload: bytes, done: list[int]
+    ) -> None:
         if kind == frames.WINDOW_UPDATE:
-            self._add_credit(stream, int.from_bytes(payload, "big") & MAX_WINDOW)
+            self._on_window_update(stream, int.from_bytes(payload, "big") & MAX_WINDOW)
         elif kind == frames.PING:
             if not flags & frames.ACK:
-                self.out.append(frames.frame(frames.PING, frames.ACK, 0, payload))
+                self.out.append(frames.encode_frame(frames.PING, frames.ACK, 0, payload))
         elif kind == frames.SETTINGS:
             if not flags & frames.ACK:
-                self._settings(payload)
+                self._on_settings_frame(payload)
         elif kind == frames.RST_STREAM:
             # NO_ERROR follows a whole reply that overtook the end of the request (RFC 9113, 8.1).
             if reason := int.from_bytes(payload, "big"):
-                self._fail(stream, UNKNOWN, f"stream reset by the server, HTTP/2 error {reason}")
+                self._fail_stream(
+                    stream, UNKNOWN, f"stream reset by the server, HTTP/2 error {reason}"
+                )
         elif kind == frames.GOAWAY:
             code = int.from_bytes(payload[4:8], "big")
             self.goaway = f"GOAWAY, HTTP/2 error {code} {payload[8:]!r}"
         elif kind == frames.CONTINUATION:
-            self._continuation(stream, flags, payload, done)
+            self._on_continuation_frame(stream, flags, payload, done)
         elif kind == frames.PUSH_PROMISE:
             raise ProtocolError("PUSH_PROMISE, though push is switched off")
 
-    def _continuation(self, stream: int, flags: int, payload: bytes, done: list[int]) -> None:
-        if self._continued is None or self._continued[0] != stream:
+    def _on_continuation_frame(
+        self, stream: int, flags: int, payload: bytes, done: list[int]
+    ) -> None:
+        if self._partial_headers is None or self._partial_headers[0] != stream:
             raise ProtocolError(f"CONTINUATION on stream {stream} without HEADERS")
-        _, first, block = self._continued
-        self._continued = (stream, first, block + payload)
+        _, first_flags, block = self._partial_headers
+        self._partial_headers = (stream, first_flags, block + payload)
         if flags & END_HEADERS:
-            self._continued = None
-            plain = first & END_STREAM | END_HEADERS
-            self._headers(stream, plain, block + payload, done)
+            self._partial_headers = None
+            merged_flags = first_flags & END_STREAM | END_HEADERS
+            self._on_headers_frame(stream, merged_flags, block + payload, done)
 
-    def _settings(self, payload: bytes) -> None:
+    def _on_settings_frame(self, payload: bytes) -> None:
         for name, value in struct.iter_unpack(">HI", payload):
             if name == frames.SETTINGS_INITIAL_WINDOW_SIZE:
                 change = value - self.peer_stream_window
@@ -364,24 +374,24 @@ class Connection:
                     upload.credit += change
             elif name == frames.SETTINGS_MAX_CONCURRENT_STREAMS:
                 self.max_streams = value
-        self.out.append(frames.frame(frames.SETTINGS, frames.ACK, 0))
-        self._pump_all()
+        self.out.append(frames.encode_frame(frames.SETTINGS, frames.ACK, 0))
+        self._flush_uploads()
 
-    def _add_credit(self, stream: int, credit: int) -> None:
+    def _on_window_update(self, stream: int, credit: int) -> None:
         if stream == 0:
             self.window += credit
-            self._pump_all()
+            self._flush_uploads()
         elif (upload := self._uploads.get(stream)) is not None:
             upload.credit += credit
-            self._pump(stream, upload)
+            self._flush_upload(stream, upload)
 
-    def _pump_all(self) -> None:
+    def _flush_uploads(self) -> None:
         for stream, upload in list(self._uploads.items()):
-            if upload.rest:
-                self._pump(stream, upload)
+            if upload.unsent:
+                self._flush_upload(stream, upload)
 
 
-def judge(fields: dict[str, str]) -> tuple[int, str]:
+def classify_response_headers(fields: dict[str, str]) -> tuple[int, str]:
     """A decoded block's meaning: a gRPC code, INITIAL_REPLY or NO_STATUS; and what went wrong."""
     status = fields.get(":status")
     if status not in (None, "200"):
@@ -395,7 +405,7 @@ def judge(fields: dict[str, str]) -> tuple[int, str]:
         return int(code), fields.get("grpc-message", "")
     if status is None:
         return NO_STATUS, "trailers without grpc-status"
-    content = fields.get("content-type", "")
-    if not content.startswith("application/grpc"):
-        return NO_STATUS, f"content-type {content!r}"
-    return INITIAL_REPLY, ""
+    content_type = fields.get("content-type", "")
+    if not content_type.startswith("application/grpc"):
+        return NO_STATUS, f"content-type {content_type!r}"
+    return INITIAL_HEADERS, ""

@@ -25,7 +25,7 @@ END_STREAM: Final = 1
 ACK: Final = 1
 END_HEADERS: Final = 4
 PADDED: Final = 8
-PRIORITIZED: Final = 32
+PRIORITY_FLAG: Final = 32
 
 SETTINGS_ENABLE_PUSH: Final = 2
 SETTINGS_MAX_CONCURRENT_STREAMS: Final = 3
@@ -34,9 +34,9 @@ SETTINGS_MAX_FRAME_SIZE: Final = 5
 
 DEFAULT_WINDOW: Final = 65_535
 MAX_WINDOW: Final = 2**31 - 1
-MAX_FRAME: Final = 16_384
+MAX_FRAME_BYTES: Final = 16_384
 
-HEAD: Final = struct.Struct(">IBI")
+FRAME_HEADER: Final = struct.Struct(">IBI")
 """A frame's 9 bytes read as (length << 8 | type, flags, stream id)."""
 
 GRPC_PREFIX: Final = struct.Struct(">BI")
@@ -46,28 +46,28 @@ _STATIC_NAMES: Final = {":authority": 1, ":path": 4, "content-type": 31, "user-a
 _STATIC_FIELDS: Final = {(":method", "POST"): b"\x83", (":scheme", "http"): b"\x86"}
 
 
-def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
+def encode_frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
     """One frame; ``payload`` must not be longer than the peer's maximum (16,384 by default)."""
-    return HEAD.pack(len(payload) << 8 | kind, flags, stream) + payload
+    return FRAME_HEADER.pack(len(payload) << 8 | kind, flags, stream) + payload
 
 
-def settings(values: dict[int, int]) -> bytes:
+def encode_settings(values: dict[int, int]) -> bytes:
     """A SETTINGS frame."""
     pairs = (struct.pack(">HI", name, value) for name, value in values.items())
-    return frame(SETTINGS, 0, 0, b"".join(pairs))
+    return encode_frame(SETTINGS, 0, 0, b"".join(pairs))
 
 
-def window_update(stream: int, credit: int) -> bytes:
+def encode_window_update(stream: int, credit: int) -> bytes:
     """A WINDOW_UPDATE frame; stream 0 is the connection."""
-    return frame(WINDOW_UPDATE, 0, stream, credit.to_bytes(4, "big"))
+    return encode_frame(WINDOW_UPDATE, 0, stream, credit.to_bytes(4, "big"))
 
 
-def envelope(message: bytes) -> bytes:
+def add_grpc_prefix(message: bytes) -> bytes:
     """The message with gRPC's five bytes (not compressed, length) before it."""
     return GRPC_PREFIX.pack(0, len(message)) + message
 
 
-def split_messages(buffer: bytes) -> tuple[list[bytes], bytes]:
+def split_grpc_messages(buffer: bytes) -> tuple[list[bytes], bytes]:
     """The whole gRPC messages in ``buffer`` and the bytes of the next, unfinished one."""
     messages = []
     position = 0
@@ -82,7 +82,7 @@ def split_messages(buffer: bytes) -> tuple[list[bytes], bytes]:
     return messages, buffer[position:]
 
 
-def request_headers(path: str, authority: str, token: str = "") -> list[tuple[str, str]]:
+def build_request_headers(path: str, authority: str, token: str = "") -> list[tuple[str, str]]:
     """The header list of a gRPC request as common clients send it."""
     headers = [
         (":method", "POST"),
@@ -96,12 +96,12 @@ def request_headers(path: str, authority: str, token: str = "") -> list[tuple[st
     return [*headers, ("token", token)] if token else headers
 
 
-def _integer(value: int, bits: int, first: int = 0) -> bytes:
+def _encode_hpack_integer(value: int, bits: int, flags: int = 0) -> bytes:
     """An HPACK integer with a prefix of ``bits`` bits (RFC 7541 section 5.1)."""
     limit = (1 << bits) - 1
     if value < limit:
-        return bytes([first | value])
-    out = bytearray([first | limit])
+        return bytes([flags | value])
+    out = bytearray([flags | limit])
     value -= limit
     while value >= 128:
         out.append(value & 127 | 128)
@@ -110,20 +110,25 @@ def _integer(value: int, bits: int, first: int = 0) -> bytes:
     return bytes(out)
 
 
-def stateless_block(headers: Sequence[tuple[str, str]]) -> bytes:
+def encode_stateless_headers(headers: Sequence[tuple[str, str]]) -> bytes:
     """An HPACK block that neither reads nor changes the dynamic table: it can be replayed."""
     out = []
     for name, value in headers:
         field = _STATIC_FIELDS.get((name, value))
         if field is None:
             index = _STATIC_NAMES.get(name, 0)
-            literal = b"" if index else _integer(len(name), 7) + name.encode()
-            field = _integer(index, 4) + literal + _integer(len(value), 7) + value.encode()
+            literal = b"" if index else _encode_hpack_integer(len(name), 7) + name.encode()
+            field = (
+                _encode_hpack_integer(index, 4)
+                + literal
+                + _encode_hpack_integer(len(value), 7)
+                + value.encode()
+            )
         out.append(field)
     return b"".join(out)
 
 
-class HeaderBlocks:
+class EncodedHeaders:
     """The header blocks of one connection: what to send first for each path, and from then on.
 
     With ``indexed`` the first request of a path puts its fields into the peer's dynamic table and
@@ -131,40 +136,42 @@ class HeaderBlocks:
     stateless. All connections that prime the same paths in the same order share the bytes.
     """
 
-    __slots__ = ("first", "steady")
+    __slots__ = ("first", "subsequent")
 
     def __init__(
         self, paths: Sequence[str], authority: str, *, indexed: bool, token: str = ""
     ) -> None:
-        lists = {path: request_headers(path, authority, token) for path in paths}
+        headers = {path: build_request_headers(path, authority, token) for path in paths}
         if indexed:
             encoder = hpack.Encoder()
-            self.first = {path: encoder.encode(fields) for path, fields in lists.items()}
-            self.steady = {path: encoder.encode(fields) for path, fields in lists.items()}
+            self.first = {path: encoder.encode(fields) for path, fields in headers.items()}
+            self.subsequent = {path: encoder.encode(fields) for path, fields in headers.items()}
         else:
-            self.first = {path: stateless_block(fields) for path, fields in lists.items()}
-            self.steady = self.first
+            self.first = {
+                path: encode_stateless_headers(fields) for path, fields in headers.items()
+            }
+            self.subsequent = self.first
 
 
-def request_parts(block: bytes, size: int) -> tuple[bytes, bytes, bytes]:
+def build_request_template(block: bytes, size: int) -> tuple[bytes, bytes, bytes]:
     """The bytes before, between and after a unary request's two stream ids, up to the message.
 
     ``size`` is the message's length; the message must fit one DATA frame.
     """
-    if size + 5 > MAX_FRAME:
-        raise ValueError(f"a message of {size} bytes does not fit one frame of {MAX_FRAME}")
-    headers = HEAD.pack(len(block) << 8 | HEADERS, END_HEADERS, 0)[:5]
-    data = HEAD.pack(size + 5 << 8 | DATA, END_STREAM, 0)[:5]
+    if size + 5 > MAX_FRAME_BYTES:
+        raise ValueError(f"a message of {size} bytes does not fit one frame of {MAX_FRAME_BYTES}")
+    headers = FRAME_HEADER.pack(len(block) << 8 | HEADERS, END_HEADERS, 0)[:5]
+    data = FRAME_HEADER.pack(size + 5 << 8 | DATA, END_STREAM, 0)[:5]
     return headers, block + data, GRPC_PREFIX.pack(0, size)
 
 
-def data_frames(stream: int, payload: bytes, *, end: bool) -> bytes:
+def encode_data_frames(stream: int, payload: bytes, *, end: bool) -> bytes:
     """``payload`` as DATA frames of at most 16,384 bytes, the last with END_STREAM if ``end``."""
     if not payload:
-        return frame(DATA, END_STREAM if end else 0, stream)
+        return encode_frame(DATA, END_STREAM if end else 0, stream)
     out = []
-    for start in range(0, len(payload), MAX_FRAME):
-        last = start + MAX_FRAME >= len(payload)
+    for start in range(0, len(payload), MAX_FRAME_BYTES):
+        last = start + MAX_FRAME_BYTES >= len(payload)
         flags = END_STREAM if end and last else 0
-        out.append(frame(DATA, flags, stream, payload[start : start + MAX_FRAME]))
+        out.append(encode_frame(DATA, flags, stream, payload[start : start + MAX_FRAME_BYTES]))
     return b"".join(out)

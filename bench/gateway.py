@@ -12,26 +12,26 @@ from collections.abc import Callable
 from itertools import count
 from typing import Final
 
-from bench.load import SAMPLE_EVERY, Record, quiet
+from bench.load import VALIDATE_EVERY_NTH, RequestTimings, gc_disabled
 from bench.sources import VALUE
-from bench.wire import READ_SIZE, LoadError, Patience
+from bench.wire import READ_SIZE_BYTES, LoadError, ResponseWatchdog
 
-CONNECTIONS: Final = 100
+CONNECTION_COUNT: Final = 100
 """Ten clients with ten requests in flight each. A client of HTTP/1.1 sends no request before it has
 the answer to the last one, and opens another connection instead."""
 
-_LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d+)\r\n", re.IGNORECASE)
-_OK: Final = b"HTTP/1.1 200 "
+_CONTENT_LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d+)\r\n", re.IGNORECASE)
+_OK_STATUS_LINE: Final = b"HTTP/1.1 200 "
 
 _clock = time.perf_counter
 
 
-def text(data: bytes) -> str:
+def encode_base64(data: bytes) -> str:
     """Bytes as the gateways have them in JSON."""
     return b64encode(data).decode()
 
 
-def request(path: str, body: dict[str, str]) -> bytes:
+def encode_http_request(path: str, body: dict[str, str]) -> bytes:
     """A whole request, with the headers that common clients send."""
     encoded = json.dumps(body).encode()
     lines = (
@@ -45,52 +45,52 @@ def request(path: str, body: dict[str, str]) -> bytes:
     return "\r\n".join((*lines, "", "")).encode() + encoded
 
 
-class Connection:
+class Http1Connection:
     """One request after the other."""
 
     def __init__(self, port: int) -> None:
         self.sock = socket.create_connection(("127.0.0.1", port), timeout=10)
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.began = 0.0
-        self._got = b""
+        self.sent_at = 0.0
+        self._buffer = b""
 
     def send(self, data: bytes) -> None:
-        self.began = _clock()
+        self.sent_at = _clock()
         self.sock.sendall(data)
 
     def receive(self) -> bytes | None:
         """Read once: the body of the answer, None while it is not complete."""
-        data = self.sock.recv(READ_SIZE)
+        data = self.sock.recv(READ_SIZE_BYTES)
         if not data:
             raise LoadError("the server has closed a connection")
-        self._got += data
-        head, end, body = self._got.partition(b"\r\n\r\n")
-        if not end:
+        self._buffer += data
+        headers, separator, body = self._buffer.partition(b"\r\n\r\n")
+        if not separator:
             return None
-        if not head.startswith(_OK):
-            raise LoadError(f"an answer was an error: {self._got[:300]!r}")
-        length = _LENGTH.search(head + b"\r\n")
+        if not headers.startswith(_OK_STATUS_LINE):
+            raise LoadError(f"an answer was an error: {self._buffer[:300]!r}")
+        length = _CONTENT_LENGTH.search(headers + b"\r\n")
         if length is None:
-            raise LoadError(f"an answer does not say its length: {head!r}")
+            raise LoadError(f"an answer does not say its length: {headers!r}")
         if len(body) < int(length[1]):
             return None
-        self._got = b""
+        self._buffer = b""
         return body
 
 
-class Load:
-    """A request in flight on each of ``CONNECTIONS``."""
+class GatewayLoadGenerator:
+    """A request in flight on each of ``CONNECTION_COUNT``."""
 
     def __init__(
-        self, port: int, make: Callable[[], bytes], check: Callable[[bytes], None]
+        self, port: int, make_request: Callable[[], bytes], check: Callable[[bytes], None]
     ) -> None:
-        self.good = 0
-        self._make = make
-        self._check = check
+        self.ok_count = 0
+        self._make_request = make_request
+        self._check_response = check
         self._epoll = select.epoll()
-        self._connections: dict[int, Connection] = {}
-        for _ in range(CONNECTIONS):
-            connection = Connection(port)
+        self._connections: dict[int, Http1Connection] = {}
+        for _ in range(CONNECTION_COUNT):
+            connection = Http1Connection(port)
             fd = connection.sock.fileno()
             self._connections[fd] = connection
             self._epoll.register(fd, select.EPOLLIN)
@@ -100,74 +100,74 @@ class Load:
             connection.sock.close()
         self._epoll.close()
 
-    def run(self, warm_up: float, seconds: float, mark: Callable[[], None]) -> Record:
+    def run(self, warm_up: float, seconds: float, mark: Callable[[], None]) -> RequestTimings:
         """Warm up, measure, wait for what is in flight."""
-        with quiet():
+        with gc_disabled():
             for connection in self._connections.values():
-                connection.send(self._make())
-            self._until(_clock() + warm_up, Record())
-            record = Record()
+                connection.send(self._make_request())
+            self._run_until(_clock() + warm_up, RequestTimings())
+            timings = RequestTimings()
             mark()
-            began = _clock()
-            record.seconds = self._until(began + seconds, record) - began
+            started_at = _clock()
+            timings.seconds = self._run_until(started_at + seconds, timings) - started_at
             mark()
-            self._finish()
-        return record
+            self._drain()
+        return timings
 
-    def _until(self, deadline: float, record: Record) -> float:
-        patience = Patience()
+    def _run_until(self, deadline: float, timings: RequestTimings) -> float:
+        watchdog = ResponseWatchdog()
         while (now := _clock()) < deadline:
-            for connection in self._answered(patience):
-                record.latencies.append(_clock() - connection.began)
-                connection.send(self._make())
+            for connection in self._poll_responses(watchdog):
+                timings.latencies.append(_clock() - connection.sent_at)
+                connection.send(self._make_request())
         return now
 
-    def _finish(self) -> None:
-        patience = Patience()
-        left = len(self._connections)
-        while left:
-            left -= len(self._answered(patience))
+    def _drain(self) -> None:
+        watchdog = ResponseWatchdog()
+        remaining = len(self._connections)
+        while remaining:
+            remaining -= len(self._poll_responses(watchdog))
 
-    def _answered(self, patience: Patience) -> list[Connection]:
+    def _poll_responses(self, watchdog: ResponseWatchdog) -> list[Http1Connection]:
         """The connections whose answers have come since the last time."""
-        found = []
+        completed = []
         for fd, _ in self._epoll.poll(1.0):
             connection = self._connections[fd]
             body = connection.receive()
             if body is None:
                 continue
-            found.append(connection)
-            self.good += 1
-            if self.good % SAMPLE_EVERY == 1:
-                self._check(body)
-        if found:
-            patience.progress()
+            completed.append(connection)
+            self.ok_count += 1
+            if self.ok_count % VALIDATE_EVERY_NTH == 1:
+                self._check_response(body)
+        if completed:
+            watchdog.reset()
         else:
-            patience.check(lambda: "through the gateway")
-        return found
+            watchdog.raise_if_expired(lambda: "through the gateway")
+        return completed
 
 
-def puts(prefix: bytes) -> Callable[[], bytes]:
+def make_put_factory(prefix: bytes) -> Callable[[], bytes]:
     """Makes puts, each of a key of its own."""
     numbers = count()
-    value = text(VALUE)
-    return lambda: request(
-        "/v3/kv/put", {"key": text(prefix + b"%012d" % next(numbers)), "value": value}
+    value = encode_base64(VALUE)
+    return lambda: encode_http_request(
+        "/v3/kv/put", {"key": encode_base64(prefix + b"%012d" % next(numbers)), "value": value}
     )
 
 
-def gets(key: bytes) -> Callable[[], bytes]:
+def make_get_factory(key: bytes) -> Callable[[], bytes]:
     """Makes linearizable gets of one key."""
-    one = request("/v3/kv/range", {"key": text(key)})
-    return lambda: one
+    request = encode_http_request("/v3/kv/range", {"key": encode_base64(key)})
+    return lambda: request
 
 
-def check_put(body: bytes) -> None:
+def check_put_response(body: bytes) -> None:
     if "revision" not in json.loads(body)["header"]:
         raise LoadError(f"not the answer to a put: {body!r}")
 
 
-def check_get(body: bytes) -> None:
-    found = [pair["value"] for pair in json.loads(body).get("kvs", ())]
-    if found != [text(VALUE)]:
+def check_get_response(body: bytes) -> None:
+    values = [pair["value"] for pair in json.loads(body).get("kvs", ())]
+    if values != [encode_base64(VALUE)]:
         raise LoadError(f"not the answer to the get: {body!r}")

@@ -11,199 +11,214 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
-from bench.connection import Body, Failure
-from bench.frames import HEAD, HeaderBlocks
-from bench.secure import token_of
-from bench.sources import Make, Source
-from bench.wire import LoadError, Loop, Patience, Wire, describe
+from bench.connection import ResponseBody, StreamFailure
+from bench.frames import FRAME_HEADER, EncodedHeaders
+from bench.secure import get_auth_token
+from bench.sources import RequestEncoder, RequestSource
+from bench.wire import Channel, EpollLoop, LoadError, ResponseWatchdog, format_failures
 
-SAMPLE_EVERY: Final = 1000
+VALIDATE_EVERY_NTH: Final = 1000
 """Of so many stream ids on a connection, one has its reply looked at."""
 
-HEADS: Final = 2 * HEAD.size
+FRAME_HEADERS_BYTES: Final = 2 * FRAME_HEADER.size
 
-MAX_OPEN: Final = 50_000
+MAX_PENDING_REQUESTS: Final = 50_000
 """Bound of the requests an open loop keeps waiting before it gives up."""
 
 _clock = time.perf_counter
 
 
 @dataclass(slots=True)
-class Record:
-    """What became of the measured requests. ``began`` and ``latencies`` are in seconds."""
+class RequestTimings:
+    """What became of the measured requests. ``start_times`` and ``latencies`` are in seconds."""
 
     seconds: float = 0.0
-    began: list[float] = field(default_factory=list)
+    start_times: list[float] = field(default_factory=list)
     latencies: list[float] = field(default_factory=list)
     streams: list[int] = field(default_factory=list)
 
     def clear(self) -> None:
-        self.began.clear()
+        self.start_times.clear()
         self.latencies.clear()
         self.streams.clear()
 
 
-class Lane:
+class RequestSender:
     """A wire with the maker of its requests."""
 
-    __slots__ = ("make", "sample_at", "samples", "wire")
+    __slots__ = ("channel", "make_request", "next_sample_id", "sampled_streams")
 
-    def __init__(self, wire: Wire, make: Make) -> None:
-        self.wire = wire
-        self.make = make
-        self.sample_at = wire.connection.next_id
-        self.samples: set[int] = set()
+    def __init__(self, channel: Channel, make_request: RequestEncoder) -> None:
+        self.channel = channel
+        self.make_request = make_request
+        self.next_sample_id = channel.connection.next_stream_id
+        self.sampled_streams: set[int] = set()
 
-    def queue(self, requests: int, began: float, size: int) -> int:
+    def queue_requests(self, requests: int, started_at: float, size: int) -> int:
         """Put up to ``requests`` requests into the connection's output, as its window allows.
 
         Each is one HEADERS and one DATA frame, the latter with at most ``size`` bytes. Returns how
         many. The caller sends.
         """
-        connection = self.wire.connection
+        connection = self.channel.connection
         if connection.window < requests * size:
             requests = connection.window // size
         if requests <= 0:
             return 0
         append = connection.out.append
-        make = self.make
+        make_request = self.make_request
         from_bytes = int.from_bytes
-        starts = self.wire.starts
-        stream = connection.next_id
-        if stream >= self.sample_at:
-            self.sample_at = stream + 2 * SAMPLE_EVERY
-            connection.sinks[stream] = Body()
-            self.samples.add(stream)
-        spent = 0
+        start_times = self.channel.start_times
+        stream = connection.next_stream_id
+        if stream >= self.next_sample_id:
+            self.next_sample_id = stream + 2 * VALIDATE_EVERY_NTH
+            connection.sinks[stream] = ResponseBody()
+            self.sampled_streams.add(stream)
+        data_bytes = 0
         for _ in range(requests):
-            request = make(stream)
+            request = make_request(stream)
             append(request)
-            starts[stream] = began
+            start_times[stream] = started_at
             stream += 2
             # All but the two frame heads and the header block, whose length comes first.
-            spent += len(request) - HEADS - from_bytes(request[:3], "big")
-        connection.next_id = stream
-        connection.window -= spent
+            data_bytes += len(request) - FRAME_HEADERS_BYTES - from_bytes(request[:3], "big")
+        connection.next_stream_id = stream
+        connection.window -= data_bytes
         return requests
 
 
-class Load:
+class LoadSession:
     """Connections that are ready to send one source's requests.
 
-    ``good`` counts all OK replies since the start and ``failures`` keeps the other ones; a caller
+    ``ok_count`` counts all OK replies since the start and ``failures`` keeps the other ones; a caller
     that does not expect any leaves ``strict``, which turns the first into a LoadError. The wires go
     to the ``ports`` in turn.
     """
 
     def __init__(
-        self, loop: Loop, ports: Sequence[int], wires: int, source: Source, indexed: bool
+        self,
+        loop: EpollLoop,
+        ports: Sequence[int],
+        connections: int,
+        source: RequestSource,
+        indexed: bool,
     ) -> None:
         self.loop = loop
         self.source = source
-        self.good = 0
+        self.ok_count = 0
         self.strict = True
-        self.failures: list[Failure] = []
-        self.record = Record()
-        self._received = 0
-        self._least = source.least
-        primes = source.primes()
+        self.failures: list[StreamFailure] = []
+        self.timings = RequestTimings()
+        self._received_offset = 0
+        self._min_response_size = source.min_response_size
+        priming_requests = source.get_priming_requests()
         authority = f"127.0.0.1:{ports[0]}"
-        blocks = HeaderBlocks(
-            [path for path, _ in primes], authority, indexed=indexed, token=token_of(ports[0])
+        blocks = EncodedHeaders(
+            [path for path, _ in priming_requests],
+            authority,
+            indexed=indexed,
+            token=get_auth_token(ports[0]),
         )
-        self.lanes = {}
-        for number in range(wires):
-            wire = Wire(ports[number % len(ports)])
-            loop.add([wire])
-            make = source.attach(number, blocks, 1 + 2 * len(primes))
-            self._prime(wire, blocks, primes)
-            self.lanes[wire.fd] = Lane(wire, make)
-            self._received -= wire.connection.received
+        self.senders = {}
+        for index in range(connections):
+            channel = Channel(ports[index % len(ports)])
+            loop.add([channel])
+            make_request = source.create_encoder(index, blocks, 1 + 2 * len(priming_requests))
+            self._prime_connection(channel, blocks, priming_requests)
+            self.senders[channel.fd] = RequestSender(channel, make_request)
+            self._received_offset -= channel.connection.received_bytes
 
     def close(self) -> None:
-        for lane in self.lanes.values():
-            self.loop.remove(lane.wire)
-            lane.wire.close()
-        self.lanes.clear()
+        for sender in self.senders.values():
+            self.loop.remove(sender.channel)
+            sender.channel.close()
+        self.senders.clear()
 
-    def _prime(self, wire: Wire, blocks: HeaderBlocks, primes: Sequence[tuple[str, bytes]]) -> None:
+    def _prime_connection(
+        self,
+        channel: Channel,
+        blocks: EncodedHeaders,
+        priming_requests: Sequence[tuple[str, bytes]],
+    ) -> None:
         """One request per method, waited for, which also fills the peer's header table."""
-        connection = wire.connection
-        for path, message in primes:
-            body = Body()
-            stream = connection.request(blocks.first[path], message, body)
-            wire.starts[stream] = _clock()
-            self._await(wire, stream)
-            if len(body.messages()) != 1:
+        connection = channel.connection
+        for path, message in priming_requests:
+            body = ResponseBody()
+            stream = connection.send_unary_request(blocks.first[path], message, body)
+            channel.start_times[stream] = _clock()
+            self._wait_for_response(channel, stream)
+            if len(body.parse_messages()) != 1:
                 raise LoadError(f"{path} was not answered with one message")
-            connection.forget(stream)
+            connection.discard_stream(stream)
 
-    def _await(self, wire: Wire, stream: int) -> None:
-        patience = Patience()
-        self.loop.send(wire)
-        while wire.starts:
-            for turned, done in self.loop.turn(1.0):
-                self.loop.send(turned)
-                if turned is wire and done:
-                    del wire.starts[stream]
-            if wire.connection.failures:
-                raise LoadError(describe(wire.connection.failures))
-            patience.check(lambda: "while connecting")
+    def _wait_for_response(self, channel: Channel, stream: int) -> None:
+        watchdog = ResponseWatchdog()
+        self.loop.flush_channel(channel)
+        while channel.start_times:
+            for ready, done in self.loop.poll(1.0):
+                self.loop.flush_channel(ready)
+                if ready is channel and done:
+                    del channel.start_times[stream]
+            if channel.connection.failures:
+                raise LoadError(format_failures(channel.connection.failures))
+            watchdog.raise_if_expired(lambda: "while connecting")
 
     @property
-    def open(self) -> int:
+    def in_flight(self) -> int:
         """Requests in flight."""
-        return sum(len(lane.wire.starts) for lane in self.lanes.values())
+        return sum(len(sender.channel.start_times) for sender in self.senders.values())
 
-    def settle(self, lane: Lane, done: list[int], now: float) -> int:
+    def record_completions(self, sender: RequestSender, done: list[int], now: float) -> int:
         """Note finished requests, good and bad; returns how many."""
-        wire = lane.wire
-        pop = wire.starts.pop
-        record = self.record
-        began = [pop(stream) for stream in done]
-        record.began += began
-        record.latencies += [now - start for start in began]
-        record.streams += done
-        ended = len(done)
-        self.good += ended
-        if lane.samples:
-            self._check_samples(lane, done)
-        if wire.connection.failures:
-            ended += self._fail(wire)
-        return ended
+        channel = sender.channel
+        pop = channel.start_times.pop
+        timings = self.timings
+        start_times = [pop(stream) for stream in done]
+        timings.start_times += start_times
+        timings.latencies += [now - start for start in start_times]
+        timings.streams += done
+        finished = len(done)
+        self.ok_count += finished
+        if sender.sampled_streams:
+            self._check_sampled_responses(sender, done)
+        if channel.connection.failures:
+            finished += self._record_failures(channel)
+        return finished
 
-    def _fail(self, wire: Wire) -> int:
-        failures = wire.connection.failures
+    def _record_failures(self, channel: Channel) -> int:
+        failures = channel.connection.failures
         self.failures += failures
         for failure in failures:
-            if wire.starts.pop(failure.stream, None) is None:
+            if channel.start_times.pop(failure.stream, None) is None:
                 raise LoadError(f"a failure on stream {failure.stream}, which is not open")
         count = len(failures)
         failures.clear()
         if self.strict:
-            raise LoadError(describe(self.failures))
+            raise LoadError(format_failures(self.failures))
         return count
 
-    def _check_samples(self, lane: Lane, done: list[int]) -> None:
-        for stream in lane.samples.intersection(done):
-            lane.samples.remove(stream)
-            sink = lane.wire.connection.sinks.pop(stream)
-            assert isinstance(sink, Body)
-            messages = sink.messages()
+    def _check_sampled_responses(self, sender: RequestSender, done: list[int]) -> None:
+        for stream in sender.sampled_streams.intersection(done):
+            sender.sampled_streams.remove(stream)
+            sink = sender.channel.connection.sinks.pop(stream)
+            assert isinstance(sink, ResponseBody)
+            messages = sink.parse_messages()
             if len(messages) != 1:
                 raise LoadError(f"a reply of {len(messages)} messages to a unary call")
-            self.source.check(stream, messages[0])
+            self.source.check_response(stream, messages[0])
 
-    def verify(self) -> None:
+    def verify_received_bytes(self) -> None:
         """All replies together must have had as many bytes as that number of good ones has."""
-        received = self._received
-        received += sum(lane.wire.connection.received for lane in self.lanes.values())
-        if received < self.good * self._least:
-            raise LoadError(f"{self.good} OK replies had only {received} bytes of messages")
+        received = self._received_offset
+        received += sum(
+            sender.channel.connection.received_bytes for sender in self.senders.values()
+        )
+        if received < self.ok_count * self._min_response_size:
+            raise LoadError(f"{self.ok_count} OK replies had only {received} bytes of messages")
 
 
 @contextmanager
-def quiet() -> Iterator[None]:
+def gc_disabled() -> Iterator[None]:
     """Without the garbage collector, whose pauses would be counted as the server's."""
     gc.collect()
     gc.disable()
@@ -213,214 +228,218 @@ def quiet() -> Iterator[None]:
         gc.enable()
 
 
-class ClosedLoop:
+class ClosedLoopGenerator:
     """Keeps ``depth`` requests in flight on every connection."""
 
-    def __init__(self, load: Load, depth: int) -> None:
+    def __init__(self, load: LoadSession, depth: int) -> None:
         self._load = load
-        self._owed = dict.fromkeys(load.lanes, depth)
+        self._free_slots = dict.fromkeys(load.senders, depth)
         self._budget = 0
 
     def run(
         self, warm_up: float, seconds: float, mark: Callable[[], None] = lambda: None
-    ) -> Record:
+    ) -> RequestTimings:
         """Warm up, measure, wait for what is in flight. ``mark`` is called at both ends."""
         load = self._load
-        with quiet():
+        with gc_disabled():
             self._budget = 2**62
-            self._until(_clock() + warm_up)
-            load.record.clear()
+            self._run_until(_clock() + warm_up)
+            load.timings.clear()
             mark()
-            began = _clock()
-            ended = self._until(began + seconds)
+            started_at = _clock()
+            ended_at = self._run_until(started_at + seconds)
             mark()
-            record = load.record
-            load.record = Record()
+            timings = load.timings
+            load.timings = RequestTimings()
             self._budget = 0
             self._drain()
-        record.seconds = ended - began
-        load.verify()
-        return record
+        timings.seconds = ended_at - started_at
+        load.verify_received_bytes()
+        return timings
 
-    def send(self, requests: int, most_seconds: float = math.inf) -> Record:
+    def send_requests(self, requests: int, max_seconds: float = math.inf) -> RequestTimings:
         """Send so many requests as fast as they are answered, and wait for all. No more are sent
         when it takes too long."""
         load = self._load
-        began = _clock()
+        started_at = _clock()
         self._budget = requests
-        self._drain(began + most_seconds)
-        record = load.record
-        load.record = Record()
-        record.seconds = _clock() - began
-        load.verify()
-        return record
+        self._drain(started_at + max_seconds)
+        timings = load.timings
+        load.timings = RequestTimings()
+        timings.seconds = _clock() - started_at
+        load.verify_received_bytes()
+        return timings
 
-    def _until(self, deadline: float) -> float:
+    def _run_until(self, deadline: float) -> float:
         """Turn until the deadline; returns the time."""
-        patience = Patience()
-        self._top_up()
+        watchdog = ResponseWatchdog()
+        self._fill_pipelines()
         now = _clock()
         while now < deadline:
-            self._turn(patience, deadline - now)
+            self._poll_and_refill(watchdog, deadline - now)
             now = _clock()
         return now
 
     def _drain(self, deadline: float = math.inf) -> None:
-        patience = Patience()
-        self._top_up()
-        while self._budget or self._load.open:
-            self._turn(patience, 1.0)
+        watchdog = ResponseWatchdog()
+        self._fill_pipelines()
+        while self._budget or self._load.in_flight:
+            self._poll_and_refill(watchdog, 1.0)
             if _clock() > deadline:
                 self._budget = 0
 
-    def _top_up(self) -> None:
-        for lane in self._load.lanes.values():
-            self._submit(lane, _clock())
-            self._load.loop.send(lane.wire)
+    def _fill_pipelines(self) -> None:
+        for sender in self._load.senders.values():
+            self._queue_requests(sender, _clock())
+            self._load.loop.flush_channel(sender.channel)
 
-    def _submit(self, lane: Lane, now: float) -> None:
+    def _queue_requests(self, sender: RequestSender, now: float) -> None:
         """Send as many requests as this lane owes, has budget for and has credit for."""
-        fd = lane.wire.fd
-        wanted = min(self._owed[fd], self._budget)
-        sent = lane.queue(wanted, now, self._load.source.size)
-        self._owed[fd] -= sent
+        fd = sender.channel.fd
+        count = min(self._free_slots[fd], self._budget)
+        sent = sender.queue_requests(count, now, self._load.source.max_request_size)
+        self._free_slots[fd] -= sent
         self._budget -= sent
 
-    def _turn(self, patience: Patience, timeout: float) -> None:
+    def _poll_and_refill(self, watchdog: ResponseWatchdog, timeout: float) -> None:
         load = self._load
-        lanes = load.lanes
-        owed = self._owed
+        senders = load.senders
+        free_slots = self._free_slots
         progress = False
-        for wire, done in load.loop.turn(min(timeout, 1.0)):
-            lane = lanes[wire.fd]
+        for channel, done in load.loop.poll(min(timeout, 1.0)):
+            sender = senders[channel.fd]
             now = _clock()
-            if done or wire.connection.failures:
-                owed[wire.fd] += load.settle(lane, done, now)
+            if done or channel.connection.failures:
+                free_slots[channel.fd] += load.record_completions(sender, done, now)
                 progress = True
-            if owed[wire.fd]:
-                self._submit(lane, now)
-            if wire.connection.out:
-                load.loop.send(wire)
+            if free_slots[channel.fd]:
+                self._queue_requests(sender, now)
+            if channel.connection.out:
+                load.loop.flush_channel(channel)
         if progress:
-            patience.progress()
+            watchdog.reset()
         else:
-            patience.check(lambda: f"{load.open} requests in flight")
+            watchdog.raise_if_expired(lambda: f"{load.in_flight} requests in flight")
 
 
-class OpenLoop:
+class OpenLoopGenerator:
     """Sends ``rate`` requests a second, evenly, whatever the server does.
 
     A request's latency counts from the moment it was due, so that a stall is seen by all requests
-    that fell into it. ``lateness`` holds how much later than due each was really sent.
+    that fell into it. ``send_delays`` holds how much later than due each was really sent.
     """
 
-    def __init__(self, load: Load, rate: float) -> None:
+    def __init__(self, load: LoadSession, rate: float) -> None:
         if rate <= 0:
             raise ValueError("the rate must be above zero")
         self._load = load
         self._rate = rate
-        self._lanes = list(load.lanes.values())
-        self._waiting: deque[float] = deque()
-        self._next = 0
+        self._senders = list(load.senders.values())
+        self._backlog: deque[float] = deque()
+        self._next_sender = 0
         self._sent = 0
-        self._due = 0
-        self._began = 0.0
-        self.lateness: list[float] = []
-        self.other: Callable[[Wire, list[int]], None] | None = None
+        self._due_count = 0
+        self._started_at = 0.0
+        self.send_delays: list[float] = []
+        self.on_other_channel: Callable[[Channel, list[int]], None] | None = None
 
     def run(
         self, warm_up: float, seconds: float, mark: Callable[[], None] = lambda: None
-    ) -> Record:
+    ) -> RequestTimings:
         """Warm up, measure, wait for what is in flight."""
-        with quiet():
+        with gc_disabled():
             self.start()
-            self.turn_for(warm_up)
+            self.run_for(warm_up)
             mark()
-            began = _clock()
-            self.turn_for(seconds)
-            ended = _clock()
+            started_at = _clock()
+            self.run_for(seconds)
+            ended_at = _clock()
             mark()
-            record = self.drain()
-        return between(record, began, ended)
+            timings = self.drain()
+        return filter_by_start_time(timings, started_at, ended_at)
 
     def start(self) -> None:
-        self._began = _clock()
+        self._started_at = _clock()
 
-    def turn_for(self, seconds: float) -> None:
+    def run_for(self, seconds: float) -> None:
         deadline = _clock() + seconds
-        self.turn_until(lambda: _clock() >= deadline)
+        self.run_until(lambda: _clock() >= deadline)
 
-    def turn_until(self, stop: Callable[[], bool]) -> None:
-        """Send and receive until ``stop`` says so; it is asked at least every millisecond."""
-        patience = Patience()
-        while not stop():
-            self._send_due()
-            self._receive(patience)
-        self._send_due()
+    def run_until(self, is_done: Callable[[], bool]) -> None:
+        """Send and receive until ``is_done`` says so; it is asked at least every millisecond."""
+        watchdog = ResponseWatchdog()
+        while not is_done():
+            self._send_due_requests()
+            self._receive_responses(watchdog)
+        self._send_due_requests()
 
-    def drain(self) -> Record:
+    def drain(self) -> RequestTimings:
         """Wait for all replies; returns all requests since the start."""
         load = self._load
-        patience = Patience()
-        while load.open or self._waiting:
-            self._send_waiting(_clock())
-            self._receive(patience)
-        record = load.record
-        load.record = Record()
-        load.verify()
-        return record
+        watchdog = ResponseWatchdog()
+        while load.in_flight or self._backlog:
+            self._send_backlog(_clock())
+            self._receive_responses(watchdog)
+        timings = load.timings
+        load.timings = RequestTimings()
+        load.verify_received_bytes()
+        return timings
 
-    def _send_due(self) -> None:
+    def _send_due_requests(self) -> None:
         now = _clock()
-        due = int((now - self._began) * self._rate)
-        if due > self._due:
-            first = self._began
-            self._waiting.extend(first + n / self._rate for n in range(self._due, due))
-            self._due = due
-            if len(self._waiting) + self._load.open > MAX_OPEN:
-                raise LoadError(f"more than {MAX_OPEN} requests wait: the server is overloaded")
-            self._send_waiting(now)
+        due = int((now - self._started_at) * self._rate)
+        if due > self._due_count:
+            started_at = self._started_at
+            self._backlog.extend(started_at + n / self._rate for n in range(self._due_count, due))
+            self._due_count = due
+            if len(self._backlog) + self._load.in_flight > MAX_PENDING_REQUESTS:
+                raise LoadError(
+                    f"more than {MAX_PENDING_REQUESTS} requests wait: the server is overloaded"
+                )
+            self._send_backlog(now)
 
-    def _send_waiting(self, now: float) -> None:
-        waiting = self._waiting
-        size = self._load.source.size
+    def _send_backlog(self, now: float) -> None:
+        backlog = self._backlog
+        size = self._load.source.max_request_size
         touched = set()
-        while waiting:
-            lane = self._lanes[self._next % len(self._lanes)]
-            if not lane.queue(1, waiting[0], size):
+        while backlog:
+            sender = self._senders[self._next_sender % len(self._senders)]
+            if not sender.queue_requests(1, backlog[0], size):
                 break
-            self._next += 1
-            touched.add(lane.wire)
-            self.lateness.append(now - waiting.popleft())
-        for wire in touched:
-            self._load.loop.send(wire)
+            self._next_sender += 1
+            touched.add(sender.channel)
+            self.send_delays.append(now - backlog.popleft())
+        for channel in touched:
+            self._load.loop.flush_channel(channel)
 
-    def _receive(self, patience: Patience) -> None:
+    def _receive_responses(self, watchdog: ResponseWatchdog) -> None:
         load = self._load
-        due = self._began + (self._due + 1) / self._rate
-        pause = min(0.001, due - _clock())
-        if not load.loop.sleep(pause):
-            if load.open:
-                patience.check(lambda: f"{load.open} requests in flight")
+        due = self._started_at + (self._due_count + 1) / self._rate
+        timeout = min(0.001, due - _clock())
+        if not load.loop.wait_readable(timeout):
+            if load.in_flight:
+                watchdog.raise_if_expired(lambda: f"{load.in_flight} requests in flight")
             return
-        patience.progress()
-        for wire, done in load.loop.turn(0):
-            lane = load.lanes.get(wire.fd)
-            if lane is not None:
-                load.settle(lane, done, _clock())
-            elif self.other is not None:
-                self.other(wire, done)
-            if wire.connection.out:
-                load.loop.send(wire)
+        watchdog.reset()
+        for channel, done in load.loop.poll(0):
+            sender = load.senders.get(channel.fd)
+            if sender is not None:
+                load.record_completions(sender, done, _clock())
+            elif self.on_other_channel is not None:
+                self.on_other_channel(channel, done)
+            if channel.connection.out:
+                load.loop.flush_channel(channel)
 
 
-def between(record: Record, began: float, ended: float) -> Record:
+def filter_by_start_time(
+    timings: RequestTimings, started_at: float, ended_at: float
+) -> RequestTimings:
     """The part of a record whose requests began in [began, ended)."""
-    rows = zip(record.began, record.latencies, record.streams, strict=True)
-    kept = [row for row in rows if began <= row[0] < ended]
-    return Record(
-        ended - began,
-        [row[0] for row in kept],
-        [row[1] for row in kept],
-        [row[2] for row in kept],
+    rows = zip(timings.start_times, timings.latencies, timings.streams, strict=True)
+    selected = [row for row in rows if started_at <= row[0] < ended_at]
+    return RequestTimings(
+        ended_at - started_at,
+        [row[0] for row in selected],
+        [row[1] for row in selected],
+        [row[2] for row in selected],
     )

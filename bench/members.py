@@ -14,17 +14,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Protocol
 
-from bench.client import PUT, RANGE, Client, RpcError
-from bench.secure import Port
+from bench.client import PUT, RANGE, GrpcClient, RpcError
+from bench.secure import PortWithCredentials
 from bench.wire import LoadError
 from kvorum.common.pb import etcdserverpb as pb
-from tests.harness.certificates import Authority
+from tests.harness.certificates import CertificateAuthority
 from tests.harness.ports import free_port
 
-START_TIMEOUT: Final = 120.0
-STOP_TIMEOUT: Final = 60.0
-POLL: Final = 0.002
-TICKS: Final = os.sysconf("SC_CLK_TCK")
+START_TIMEOUT_SECONDS: Final = 120.0
+STOP_TIMEOUT_SECONDS: Final = 60.0
+POLL_INTERVAL_SECONDS: Final = 0.002
+TICKS_PER_SECOND: Final = os.sysconf("SC_CLK_TCK")
 CPU_CLOCK: Final = 2
 """What clock_getcpuclockid(3) puts beside a process id: all that its threads have used."""
 
@@ -37,31 +37,31 @@ COMMON_FLAGS: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Program:
+class ServerProgram:
     """A server to measure: the label in the tables and the command before the flags."""
 
     label: str
     command: tuple[str, ...]
 
-    def version(self) -> str:
+    def get_version(self) -> str:
         """The first line of ``--version``, or why there is none."""
         try:
-            said = subprocess.run(
+            result = subprocess.run(
                 [*self.command, "--version"], capture_output=True, text=True, timeout=30
             )
         except (OSError, subprocess.TimeoutExpired) as error:
             return f"unknown ({error})"
-        lines = (said.stdout or said.stderr).strip().splitlines()
+        lines = (result.stdout or result.stderr).strip().splitlines()
         return lines[0] if lines else "unknown"
 
-    def release(self) -> tuple[int, int]:
+    def get_major_minor(self) -> tuple[int, int]:
         """Major and minor of what ``--version`` says; (0, 0) if it says none."""
-        found = re.search(r"\b(\d+)\.(\d+)\.", self.version())
-        return (int(found[1]), int(found[2])) if found else (0, 0)
+        match = re.search(r"\b(\d+)\.(\d+)\.", self.get_version())
+        return (int(match[1]), int(match[2])) if match else (0, 0)
 
 
 @dataclass(frozen=True, slots=True)
-class Memory:
+class MemoryUsage:
     """Resident memory in MiB: now, at its peak, and the part that is not backed by files."""
 
     resident: float
@@ -69,23 +69,23 @@ class Memory:
     anonymous: float
 
 
-Ask = Callable[[Client], object]
+ReadinessProbe = Callable[[GrpcClient], object]
 """A request by whose answer a member is known to be up."""
 
 
-def first_get(client: Client) -> object:
+def probe_with_get(client: GrpcClient) -> object:
     return client.call(RANGE, pb.RangeRequest(key=b"first"), pb.RangeResponse, timeout=30)
 
 
-def first_put(client: Client) -> object:
+def probe_with_put(client: GrpcClient) -> object:
     return client.call(PUT, pb.PutRequest(key=b"first"), pb.PutResponse, timeout=30)
 
 
-class Server(Protocol):
+class ServerUnderTest(Protocol):
     """What is measured: one member, or a cluster of them."""
 
     @property
-    def program(self) -> Program: ...
+    def program(self) -> ServerProgram: ...
 
     @property
     def port(self) -> int:
@@ -100,35 +100,35 @@ class Server(Protocol):
     def start(self) -> float: ...
     def stop(self) -> float: ...
 
-    def settle(self) -> None:
+    def wait_until_stable(self) -> None:
         """Be as a round should find it."""
         ...
 
-    def discard(self) -> None: ...
+    def stop_and_delete(self) -> None: ...
     def cpu_seconds(self) -> float: ...
-    def memory(self) -> Memory: ...
+    def read_memory_usage(self) -> MemoryUsage: ...
 
 
-class Member:
+class MemberProcess:
     """One server process with a data directory of its own under ``root``.
 
-    ``name`` is the member's; a member of a cluster also gets ``--initial-cluster`` by `join`.
+    ``name`` is the member's; a member of a cluster also gets ``--initial-cluster`` by `set_initial_cluster`.
     """
 
     def __init__(
-        self, program: Program, root: Path, flags: tuple[str, ...] = (), name: str = "bench"
+        self, program: ServerProgram, root: Path, flags: tuple[str, ...] = (), name: str = "bench"
     ) -> None:
         self.program = program
         self.root = root
         self.name = name
-        self.data = root / "data"
-        self.log = root / "server.log"
-        self.patience = START_TIMEOUT
+        self.data_dir = root / "data"
+        self.log_path = root / "server.log"
+        self.start_timeout = START_TIMEOUT_SECONDS
         """Seconds for which a start may take."""
         self.port: int = free_port()
         self.peer_url = f"http://127.0.0.1:{free_port()}"
-        self._cluster = f"{name}={self.peer_url}"
-        self._state = "new"
+        self._initial_cluster = f"{name}={self.peer_url}"
+        self._cluster_state = "new"
         self._flags = flags
         self._process: subprocess.Popen[bytes] | None = None
         root.mkdir(parents=True, exist_ok=True)
@@ -137,78 +137,78 @@ class Member:
     def ports(self) -> Sequence[int]:
         return (self.port,)
 
-    def settle(self) -> None:
+    def wait_until_stable(self) -> None:
         """A member alone is always ready."""
 
-    def join(self, members: Iterable[Member], state: str) -> None:
+    def set_initial_cluster(self, members: Iterable[MemberProcess], state: str) -> None:
         """Be one of several; ``state`` is new, or existing for one that comes later."""
-        self._cluster = ",".join(f"{member.name}={member.peer_url}" for member in members)
-        self._state = state
+        self._initial_cluster = ",".join(f"{member.name}={member.peer_url}" for member in members)
+        self._cluster_state = state
 
-    def command(self) -> list[str]:
+    def build_command(self) -> list[str]:
         """The whole command line, the same for every program but its first words."""
-        client = f"http://127.0.0.1:{self.port}"
-        peer = self.peer_url
+        client_url = f"http://127.0.0.1:{self.port}"
+        peer_url = self.peer_url
         return [
             *self.program.command,
             f"--name={self.name}",
             *COMMON_FLAGS,
-            f"--data-dir={self.data}",
-            f"--listen-client-urls={client}",
-            f"--advertise-client-urls={client}",
-            f"--listen-peer-urls={peer}",
-            f"--initial-advertise-peer-urls={peer}",
-            f"--initial-cluster={self._cluster}",
-            f"--initial-cluster-state={self._state}",
+            f"--data-dir={self.data_dir}",
+            f"--listen-client-urls={client_url}",
+            f"--advertise-client-urls={client_url}",
+            f"--listen-peer-urls={peer_url}",
+            f"--initial-advertise-peer-urls={peer_url}",
+            f"--initial-cluster={self._initial_cluster}",
+            f"--initial-cluster-state={self._cluster_state}",
             *self._flags,
         ]
 
-    def start(self, ask: Ask = first_get) -> float:
+    def start(self, probe: ReadinessProbe = probe_with_get) -> float:
         """Start the process; returns the seconds to the first answer."""
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         self.spawn()
-        self.wait(ask)
-        return time.perf_counter() - began
+        self.wait_until_ready(probe)
+        return time.perf_counter() - started_at
 
     def spawn(self) -> None:
         """Start the process and do not wait."""
-        with self.log.open("ab") as log:
+        with self.log_path.open("ab") as log:
             self._process = subprocess.Popen(
-                self.command(), stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                self.build_command(), stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
 
-    def wait(self, ask: Ask = first_get) -> None:
+    def wait_until_ready(self, probe: ReadinessProbe = probe_with_get) -> None:
         """Wait for the first answer."""
-        deadline = time.perf_counter() + self.patience
-        while not self._answers(ask):
-            self.check()
+        deadline = time.perf_counter() + self.start_timeout
+        while not self._is_responding(probe):
+            self.raise_if_exited()
             if time.perf_counter() > deadline:
                 self.stop()
-                raise LoadError(f"{self.program.label} did not answer: {self.log_tail()}")
-            time.sleep(POLL)
+                raise LoadError(f"{self.program.label} did not answer: {self.read_log_tail()}")
+            time.sleep(POLL_INTERVAL_SECONDS)
 
-    def check(self) -> None:
+    def raise_if_exited(self) -> None:
         """Raises LoadError when the process has ended by itself."""
         code = None if self._process is None else self._process.poll()
         if code is not None:
-            raise LoadError(f"{self.program.label} ended with {code}: {self.log_tail()}")
+            raise LoadError(f"{self.program.label} ended with {code}: {self.read_log_tail()}")
 
-    def _answers(self, ask: Ask) -> bool:
+    def _is_responding(self, probe: ReadinessProbe) -> bool:
         try:
-            client = Client(self.port)
+            client = GrpcClient(self.port)
         except OSError:
             return False
         try:
-            ask(client)
+            probe(client)
         except (LoadError, RpcError):
             return False
         finally:
             client.close()
         return True
 
-    def log_tail(self) -> str:
+    def read_log_tail(self) -> str:
         """The end of the log, on one line."""
-        text = self.log.read_text(errors="replace") if self.log.exists() else ""
+        text = self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
         return " | ".join(text.strip().splitlines()[-3:])[-1000:]
 
     @property
@@ -217,77 +217,77 @@ class Member:
             raise LoadError(f"{self.program.label} is not running")
         return self._process.pid
 
-    def running(self) -> bool:
+    def is_running(self) -> bool:
         return self._process is not None and self._process.poll() is None
 
     def stop(self) -> float:
         """SIGTERM and wait, SIGKILL when that takes too long. Returns the seconds."""
-        return self._end(signal.SIGTERM)
+        return self._signal_and_wait(signal.SIGTERM)
 
     def kill(self) -> None:
         """SIGKILL, as a crash."""
-        self._end(signal.SIGKILL)
+        self._signal_and_wait(signal.SIGKILL)
 
-    def _end(self, number: signal.Signals) -> float:
+    def _signal_and_wait(self, signum: signal.Signals) -> float:
         if self._process is None:
             return 0.0
-        began = time.perf_counter()
-        self._process.send_signal(number)
+        started_at = time.perf_counter()
+        self._process.send_signal(signum)
         try:
-            self._process.wait(STOP_TIMEOUT)
+            self._process.wait(STOP_TIMEOUT_SECONDS)
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()
         self._process = None
-        return time.perf_counter() - began
+        return time.perf_counter() - started_at
 
-    def discard(self) -> None:
+    def stop_and_delete(self) -> None:
         """Stop and delete the data."""
         self.stop()
         shutil.rmtree(self.root, ignore_errors=True)
 
     def cpu_seconds(self) -> float:
-        return cpu_seconds_of(self.pid)
+        return get_process_cpu_seconds(self.pid)
 
-    def reset_peak(self) -> None:
-        """Begin the peak of `memory` anew."""
+    def reset_peak_memory(self) -> None:
+        """Begin the peak of `read_memory_usage` anew."""
         Path(f"/proc/{self.pid}/clear_refs").write_text("5")
 
-    def memory(self) -> Memory:
+    def read_memory_usage(self) -> MemoryUsage:
         """Resident memory as the kernel counts it. LoadError if the process has ended by itself."""
-        self.check()
-        lines = _read(f"/proc/{self.pid}/status").splitlines()
+        self.raise_if_exited()
+        lines = _read_proc_file(f"/proc/{self.pid}/status").splitlines()
         sizes = {line.split(":")[0]: line.split()[1] for line in lines if line.endswith(" kB")}
         names = ("VmRSS", "VmHWM", "RssAnon")
-        return Memory(*(int(sizes[name]) / 1024 for name in names))
+        return MemoryUsage(*(int(sizes[name]) / 1024 for name in names))
 
 
-class SecureMember(Member):
+class TlsMember(MemberProcess):
     """It can be spoken to by TLS, too: at the one port of ``ports``."""
 
-    def __init__(self, program: Program, root: Path) -> None:
+    def __init__(self, program: ServerProgram, root: Path) -> None:
         super().__init__(program, root)
-        authority = Authority(root / "tls")
-        cert, key, _ = authority.issue("bench")
-        self._secure = Port(free_port())
-        self._secure.context = ssl.create_default_context(cafile=authority.ca)
-        self._secure.context.set_alpn_protocols(["h2"])
-        urls = f"http://127.0.0.1:{self.port},https://127.0.0.1:{self._secure}"
+        ca = CertificateAuthority(root / "tls")
+        cert, key, _ = ca.issue("bench")
+        self._tls_port = PortWithCredentials(free_port())
+        self._tls_port.context = ssl.create_default_context(cafile=ca.ca_file)
+        self._tls_port.context.set_alpn_protocols(["h2"])
+        urls = f"http://127.0.0.1:{self.port},https://127.0.0.1:{self._tls_port}"
         self._flags = (f"--listen-client-urls={urls}", f"--cert-file={cert}", f"--key-file={key}")
 
     @property
     def ports(self) -> Sequence[int]:
-        return (self._secure,)
+        return (self._tls_port,)
 
 
-def _read(path: str) -> str:
+def _read_proc_file(path: str) -> str:
     try:
         return Path(path).read_text()
     except OSError as error:
         raise LoadError(f"the server is gone: {error}") from error
 
 
-def cpu_seconds_of(pid: int) -> float:
+def get_process_cpu_seconds(pid: int) -> float:
     """User and system time of all threads of a process, of those that have ended, too."""
     try:
         return time.clock_gettime(~pid << 3 | CPU_CLOCK)
@@ -295,8 +295,8 @@ def cpu_seconds_of(pid: int) -> float:
         raise LoadError(f"process {pid} is gone: {error}") from error
 
 
-def busy_seconds() -> float:
+def get_machine_cpu_seconds() -> float:
     """CPU time that anybody on this machine has used since it started, all cores added up."""
-    fields = [int(field) for field in _read("/proc/stat").split("\n", 1)[0].split()[1:9]]
+    fields = [int(field) for field in _read_proc_file("/proc/stat").split("\n", 1)[0].split()[1:9]]
     idle = fields[3] + fields[4]
-    return (sum(fields) - idle) / TICKS
+    return (sum(fields) - idle) / TICKS_PER_SECOND

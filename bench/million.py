@@ -13,301 +13,340 @@ from google.protobuf.message import Message
 
 from bench import client as api
 from bench import sources
-from bench.client import Call, Client
-from bench.load import ClosedLoop, Load, OpenLoop, Record, quiet
-from bench.measure import Sample
-from bench.members import Member, Program
-from bench.runner import EXPECTED, Outcome, Say, order
-from bench.sources import BULK, VALUE, Mixed, Source
+from bench.client import GrpcClient, RpcCall
+from bench.load import (
+    ClosedLoopGenerator,
+    LoadSession,
+    OpenLoopGenerator,
+    RequestTimings,
+    gc_disabled,
+)
+from bench.measure import RoundMetrics
+from bench.members import MemberProcess, ServerProgram
+from bench.runner import EXPECTED_ERRORS, ProgressLogger, WorkloadResult, get_server_order
+from bench.sources import BULK_PUTS_PER_TXN, VALUE, MixedReadWriteSource, RequestSource
 from bench.stats import percentile
-from bench.wire import LoadError, Loop
-from bench.workloads import Settings, refusals
+from bench.wire import EpollLoop, LoadError
+from bench.workloads import BenchmarkSettings, count_overload_rejections
 from kvorum.common.pb import etcdserverpb as pb
 
-PREFIX: Final = b"million/"
-OFFERED: Final = 1_000
+KEY_PREFIX: Final = b"million/"
+REQUEST_RATE: Final = 1_000
 """Requests/s while a maintenance call runs: well below what either server can do."""
 
-QUIET_SECONDS: Final = 2.0
+BASELINE_SECONDS: Final = 2.0
 """Rest before memory is read, and load before and after a maintenance call."""
 
-LEAST_WINDOW: Final = 1.0
+MIN_WINDOW_SECONDS: Final = 1.0
 """Seconds that count as 'meanwhile' even if the maintenance call is over earlier."""
 
-MAINTENANCE_TIMEOUT: Final = 600.0
-START_SECONDS: Final = 900.0
+MAINTENANCE_TIMEOUT_SECONDS: Final = 600.0
+START_TIMEOUT_SECONDS: Final = 900.0
 """A server that reads all keys first needs minutes for some ten million."""
-FILL_WIRES: Final = 4
+FILL_CONNECTIONS: Final = 4
 FILL_DEPTH: Final = 4
-FILL_SECONDS: Final = 600.0
+MAX_FILL_SECONDS: Final = 600.0
 """With what etcd has after this time, the other steps are done."""
-MAINTAINED: Final = 2_000_000
+MAX_KEYS_FOR_MAINTENANCE: Final = 2_000_000
 """Stores of more keys are not overwritten, compacted and defragmented: that would take hours."""
-ORDINARY: Final = 20_000
+PUTS_AFTER_FILL: Final = 20_000
 """Puts that follow. Both servers keep the last thousands of entries of the log in memory, and those
 of the filling are 50 times as large as usual."""
-ROOM: Final = 1024
+QUOTA_BYTES_PER_KEY: Final = 1024
 """Bytes of the quota for each key."""
 
-TITLES: Final = {
-    "fill": f"filling with 256 B values, {FILL_SECONDS / 60:.0f} minutes at most",
+STEP_TITLES: Final = {
+    "fill": f"filling with 256 B values, {MAX_FILL_SECONDS / 60:.0f} minutes at most",
     "memory": "at rest after that",
     "restart": "restart after SIGTERM",
     "cold": "the same, with none of its files in memory",
     "crash": "restart after kill -9",
-    "compaction": f"compaction, with {OFFERED:,} puts/s",
-    "defragmentation": f"defragmentation, with {OFFERED:,} puts and gets/s",
+    "compaction": f"compaction, with {REQUEST_RATE:,} puts/s",
+    "defragmentation": f"defragmentation, with {REQUEST_RATE:,} puts and gets/s",
 }
 
 
-class LargeStore:
+class LargeStoreBenchmark:
     """The steps on one member, in the order of TITLES."""
 
-    def __init__(self, member: Member, keys: int, settings: Settings) -> None:
+    def __init__(self, member: MemberProcess, keys: int, settings: BenchmarkSettings) -> None:
         self._member = member
         # Whole transactions only.
-        self._keys = keys // BULK * BULK
+        self._keys = keys // BULK_PUTS_PER_TXN * BULK_PUTS_PER_TXN
         self._indexed = settings.indexed
-        self._extra = 0
-        self._filled = member.root / "filled"
+        self._extra_keys = 0
+        self._key_count_file = member.root / "filled"
         """Says how many keys an earlier run has put there."""
 
-    def steps(self) -> dict[str, Callable[[], Sample]]:
-        steps = {"fill": self.fill, "memory": self.memory, "restart": self.restart}
-        steps.update(cold=self.cold, crash=self.crash)
-        if self._keys <= MAINTAINED:
-            steps["compaction"] = self.compaction
-            steps["defragmentation"] = self.defragmentation
+    def list_steps(self) -> dict[str, Callable[[], RoundMetrics]]:
+        steps = {
+            "fill": self.measure_fill,
+            "memory": self.measure_idle_memory,
+            "restart": self.measure_restart,
+        }
+        steps.update(cold=self.measure_cold_restart, crash=self.measure_crash_restart)
+        if self._keys <= MAX_KEYS_FOR_MAINTENANCE:
+            steps["compaction"] = self.measure_compaction
+            steps["defragmentation"] = self.measure_defragmentation
         return steps
 
-    def fill(self) -> Sample:
+    def measure_fill(self) -> RoundMetrics:
         """All keys once, in transactions, and of a smaller store the first half again; or what an
         earlier run has left."""
         self._member.start()
-        if self._filled.exists():
-            self._keys = int(self._filled.read_text())
-            self._extra = self._count() - self._keys
+        if self._key_count_file.exists():
+            self._keys = int(self._key_count_file.read_text())
+            self._extra_keys = self._count_keys() - self._keys
             return {"keys": self._keys}
-        overwritten = self._keys // 2 if self._keys <= MAINTAINED else 0
-        self._keys, seconds = self._bulk(self._keys)
+        overwritten = self._keys // 2 if self._keys <= MAX_KEYS_FOR_MAINTENANCE else 0
+        self._keys, seconds = self._bulk_put(self._keys)
         if overwritten:
-            overwritten, more = self._bulk(overwritten)
-            seconds += more
-        self._put(b"after/", ORDINARY)
-        self._check_count()
-        self._filled.write_text(str(self._keys))
+            overwritten, overwrite_seconds = self._bulk_put(overwritten)
+            seconds += overwrite_seconds
+        self._put_new_keys(b"after/", PUTS_AFTER_FILL)
+        self._check_key_count()
+        self._key_count_file.write_text(str(self._keys))
         rate = (self._keys + overwritten) / seconds
         return {"rate": rate, "seconds": seconds, "keys": self._keys}
 
-    def _bulk(self, keys: int) -> tuple[int, float]:
+    def _bulk_put(self, keys: int) -> tuple[int, float]:
         """Put the first keys. Returns how many, and the seconds."""
-        with load_of(self._member, sources.Bulk(PREFIX, VALUE), FILL_WIRES, self._indexed) as load:
-            record = ClosedLoop(load, FILL_DEPTH).send(keys // BULK, FILL_SECONDS)
-        return len(record.latencies) * BULK, record.seconds
+        with open_load_session(
+            self._member, sources.BulkPutSource(KEY_PREFIX, VALUE), FILL_CONNECTIONS, self._indexed
+        ) as load:
+            timings = ClosedLoopGenerator(load, FILL_DEPTH).send_requests(
+                keys // BULK_PUTS_PER_TXN, MAX_FILL_SECONDS
+            )
+        return len(timings.latencies) * BULK_PUTS_PER_TXN, timings.seconds
 
-    def _put(self, folder: bytes, puts: int) -> None:
+    def _put_new_keys(self, prefix: bytes, puts: int) -> None:
         """Put new keys, one with each request."""
-        with load_of(self._member, sources.puts(PREFIX + folder), 10, self._indexed) as load:
-            self._extra += len(ClosedLoop(load, 10).send(puts).latencies)
+        with open_load_session(
+            self._member, sources.make_put_source(KEY_PREFIX + prefix), 10, self._indexed
+        ) as load:
+            self._extra_keys += len(ClosedLoopGenerator(load, 10).send_requests(puts).latencies)
 
-    def _check_count(self, uncertain: int = 0) -> None:
+    def _check_key_count(self, uncertain: int = 0) -> None:
         """All keys that were put must be there; those of ``uncertain`` failed puts may be."""
-        found = self._count()
-        expected = self._keys + self._extra
-        if not expected <= found <= expected + uncertain:
-            raise LoadError(f"{found} keys, not the {expected} that were put")
-        self._extra = found - self._keys
+        actual = self._count_keys()
+        expected = self._keys + self._extra_keys
+        if not expected <= actual <= expected + uncertain:
+            raise LoadError(f"{actual} keys, not the {expected} that were put")
+        self._extra_keys = actual - self._keys
 
-    def _count(self) -> int:
-        client = Client(self._member.port)
+    def _count_keys(self) -> int:
+        client = GrpcClient(self._member.port)
         try:
-            return client.count(PREFIX)
+            return client.count_keys(KEY_PREFIX)
         finally:
             client.close()
 
-    def memory(self) -> Sample:
-        time.sleep(QUIET_SECONDS)
-        memory = self._member.memory()
+    def measure_idle_memory(self) -> RoundMetrics:
+        time.sleep(BASELINE_SECONDS)
+        memory = self._member.read_memory_usage()
         return {
             "resident_mib": memory.resident,
             "anonymous_mib": memory.anonymous,
             "peak_mib": memory.peak,
-            "database_mib": self._database(),
+            "database_mib": self._get_db_size_mib(),
         }
 
-    def _database(self) -> float:
-        client = Client(self._member.port)
+    def _get_db_size_mib(self) -> float:
+        client = GrpcClient(self._member.port)
         try:
-            return float(client.status().dbSize) / 2**20
+            return float(client.get_status().dbSize) / 2**20
         finally:
             client.close()
 
-    def restart(self) -> Sample:
-        stopped = self._member.stop()
-        return {"stop_seconds": stopped, **self._started()}
+    def measure_restart(self) -> RoundMetrics:
+        stop_seconds = self._member.stop()
+        return {"stop_seconds": stop_seconds, **self._measure_startup()}
 
-    def _started(self) -> Sample:
+    def _measure_startup(self) -> RoundMetrics:
         """Seconds to the first answered get, and memory then: before anybody has counted keys."""
-        seconds, memory = self._member.start(), self._member.memory()
+        seconds, memory = self._member.start(), self._member.read_memory_usage()
         return {
             "start_seconds": seconds,
             "restart_mib": memory.resident,
             "restart_anonymous_mib": memory.anonymous,
         }
 
-    def cold(self) -> Sample:
+    def measure_cold_restart(self) -> RoundMetrics:
         """As after a start of the machine, but for the program itself."""
         self._member.stop()
         os.sync()
-        forget_pages(self._member.data)
-        sample = self._started()
-        self._check_count()
+        drop_page_cache(self._member.data_dir)
+        sample = self._measure_startup()
+        self._check_key_count()
         return sample
 
-    def crash(self) -> Sample:
+    def measure_crash_restart(self) -> RoundMetrics:
         """Some puts more, then SIGKILL: what was answered must be there afterwards.
 
         What is missing is a result, not an end of the run: etcd 3.5.0 to 3.5.2 are known to lose
         entries when they are killed under load.
         """
         # The store may be that of an earlier run, which has put such keys, too.
-        self._put(b"crash/%d/" % self._extra, 5_000)
+        self._put_new_keys(b"crash/%d/" % self._extra_keys, 5_000)
         self._member.kill()
-        sample = self._started()
-        lost = self._keys + self._extra - self._count()
-        self._extra -= lost
+        sample = self._measure_startup()
+        lost = self._keys + self._extra_keys - self._count_keys()
+        self._extra_keys -= lost
         return {**sample, "lost": float(lost)}
 
-    def compaction(self) -> Sample:
-        client = Client(self._member.port)
+    def measure_compaction(self) -> RoundMetrics:
+        client = GrpcClient(self._member.port)
         try:
-            revision = client.status().header.revision
+            revision = client.get_status().header.revision
         finally:
             client.close()
         request = pb.CompactionRequest(revision=revision, physical=True)
-        puts = sources.puts(PREFIX + b"compaction/")
-        return self._meanwhile(puts, api.COMPACT, request, pb.CompactionResponse)
+        puts = sources.make_put_source(KEY_PREFIX + b"compaction/")
+        return self._measure_call_under_load(puts, api.COMPACT, request, pb.CompactionResponse)
 
-    def defragmentation(self) -> Sample:
-        before = self._database()
-        gets = sources.gets(PREFIX, self._keys, len(VALUE))
-        both = Mixed(gets, sources.puts(PREFIX + b"defragmentation/"), 2)
+    def measure_defragmentation(self) -> RoundMetrics:
+        before = self._get_db_size_mib()
+        gets = sources.make_random_get_source(KEY_PREFIX, self._keys, len(VALUE))
+        source = MixedReadWriteSource(
+            gets, sources.make_put_source(KEY_PREFIX + b"defragmentation/"), 2
+        )
         request = pb.DefragmentRequest()
-        sample = self._meanwhile(both, api.DEFRAGMENT, request, pb.DefragmentResponse)
-        return {**sample, "database_before_mib": before, "database_mib": self._database()}
+        sample = self._measure_call_under_load(
+            source, api.DEFRAGMENT, request, pb.DefragmentResponse
+        )
+        return {**sample, "database_before_mib": before, "database_mib": self._get_db_size_mib()}
 
-    def _meanwhile(
-        self, source: Source, path: str, request: Message, reply: type[Message]
-    ) -> Sample:
+    def _measure_call_under_load(
+        self, source: RequestSource, path: str, request: Message, response_type: type[Message]
+    ) -> RoundMetrics:
         """Offer load before, during and after one maintenance call."""
-        maintenance = Client(self._member.port)
-        with load_of(self._member, source, 10, self._indexed) as load, quiet():
+        maintenance = GrpcClient(self._member.port)
+        with open_load_session(self._member, source, 10, self._indexed) as load, gc_disabled():
             load.strict = False
-            load.loop.add([maintenance.wire])
-            offered = OpenLoop(load, OFFERED)
-            offered.other = lambda wire, done: maintenance.settle(done)
-            offered.start()
-            offered.turn_for(QUIET_SECONDS)
-            call = maintenance.begin(path, request)
-            load.loop.send(maintenance.wire)
-            offered.turn_until(lambda: ended(call))
-            offered.turn_for(LEAST_WINDOW)
-            record = offered.drain()
-            call.result(reply)
-        refused = refusals(load.failures)
-        writes = record.streams
-        if isinstance(source, Mixed):
+            load.loop.add([maintenance.channel])
+            generator = OpenLoopGenerator(load, REQUEST_RATE)
+            generator.on_other_channel = lambda channel, done: maintenance.complete_calls(done)
+            generator.start()
+            generator.run_for(BASELINE_SECONDS)
+            call = maintenance.start_call(path, request)
+            load.loop.flush_channel(maintenance.channel)
+            generator.run_until(lambda: has_call_finished(call))
+            generator.run_for(MIN_WINDOW_SECONDS)
+            timings = generator.drain()
+            call.parse_response(response_type)
+        rejected = count_overload_rejections(load.failures)
+        writes = timings.streams
+        if isinstance(source, MixedReadWriteSource):
             writes = [stream for stream in writes if source.is_write(stream)]
-        self._extra += len(writes)
-        self._check_count(uncertain=refused)
-        return {**during(source, record, call), "refused": float(refused)}
+        self._extra_keys += len(writes)
+        self._check_key_count(uncertain=rejected)
+        return {**compute_latency_impact(source, timings, call), "refused": float(rejected)}
 
 
-def forget_pages(folder: Path) -> None:
+def drop_page_cache(directory: Path) -> None:
     """Have the system drop what it has in memory of the files in a folder."""
-    for path in folder.rglob("*"):
+    for path in directory.rglob("*"):
         if path.is_file():
             with path.open("rb") as file:
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-def ended(call: Call) -> bool:
+def has_call_finished(call: RpcCall) -> bool:
     """Whether a call is over; raises LoadError when it takes too long."""
-    if call.ended is None and time.perf_counter() - call.started > MAINTENANCE_TIMEOUT:
-        raise LoadError(f"maintenance took more than {MAINTENANCE_TIMEOUT:.0f} s")
-    return call.ended is not None
+    if (
+        call.ended_at is None
+        and time.perf_counter() - call.started_at > MAINTENANCE_TIMEOUT_SECONDS
+    ):
+        raise LoadError(f"maintenance took more than {MAINTENANCE_TIMEOUT_SECONDS:.0f} s")
+    return call.ended_at is not None
 
 
-def during(source: Source, record: Record, call: Call) -> Sample:
+def compute_latency_impact(
+    source: RequestSource, timings: RequestTimings, call: RpcCall
+) -> RoundMetrics:
     """Latencies of the requests that were over before the call, and of those it could delay."""
-    assert call.ended is not None
-    until = max(call.ended, call.started + LEAST_WINDOW)
-    rows = list(zip(record.began, record.latencies, record.streams, strict=True))
-    before = [latency for began, latency, _ in rows if began + latency <= call.started]
-    meanwhile = [row for row in rows if row[0] < until and row[0] + row[1] > call.started]
+    assert call.ended_at is not None
+    window_end = max(call.ended_at, call.started_at + MIN_WINDOW_SECONDS)
+    rows = list(zip(timings.start_times, timings.latencies, timings.streams, strict=True))
+    before = [latency for started_at, latency, _ in rows if started_at + latency <= call.started_at]
+    during = [row for row in rows if row[0] < window_end and row[0] + row[1] > call.started_at]
     sample = {
-        "seconds": call.ended - call.started,
-        "before_p99_ms": p99(before),
-        "stall_ms": max(latency for _, latency, _ in meanwhile) * 1e3,
+        "seconds": call.ended_at - call.started_at,
+        "before_p99_ms": compute_p99_ms(before),
+        "stall_ms": max(latency for _, latency, _ in during) * 1e3,
     }
-    if not isinstance(source, Mixed):
-        return {**sample, "during_p99_ms": p99([latency for _, latency, _ in meanwhile])}
-    writes = [latency for _, latency, stream in meanwhile if source.is_write(stream)]
-    reads = [latency for _, latency, stream in meanwhile if not source.is_write(stream)]
-    return {**sample, "during_read_p99_ms": p99(reads), "during_write_p99_ms": p99(writes)}
+    if not isinstance(source, MixedReadWriteSource):
+        return {**sample, "during_p99_ms": compute_p99_ms([latency for _, latency, _ in during])}
+    writes = [latency for _, latency, stream in during if source.is_write(stream)]
+    reads = [latency for _, latency, stream in during if not source.is_write(stream)]
+    return {
+        **sample,
+        "during_read_p99_ms": compute_p99_ms(reads),
+        "during_write_p99_ms": compute_p99_ms(writes),
+    }
 
 
-def p99(values: Sequence[float]) -> float:
+def compute_p99_ms(values: Sequence[float]) -> float:
     return percentile(sorted(values), 99) * 1e3
 
 
 @contextmanager
-def load_of(member: Member, source: Source, wires: int, indexed: bool) -> Iterator[Load]:
+def open_load_session(
+    member: MemberProcess, source: RequestSource, connections: int, indexed: bool
+) -> Iterator[LoadSession]:
     """A load with a loop of its own, closed afterwards."""
-    loop = Loop()
+    loop = EpollLoop()
     try:
-        yield Load(loop, [member.port], wires, source, indexed)
+        yield LoadSession(loop, [member.port], connections, source, indexed)
     finally:
         loop.close()
 
 
-def compare_large(
-    programs: Sequence[Program],
+def compare_large_stores(
+    programs: Sequence[ServerProgram],
     root: Path,
-    settings: Settings,
+    settings: BenchmarkSettings,
     keys: int,
     *,
     keep: bool,
-    say: Say,
-) -> list[Outcome]:
+    log: ProgressLogger,
+) -> list[WorkloadResult]:
     """All steps on both servers, one server after the other, ``settings.rounds`` times. What is to
     be kept is used by the next run."""
-    outcomes = {name: Outcome(f"large-{name}", f"{keys:,} keys: {TITLES[name]}") for name in TITLES}
+    results = {
+        name: WorkloadResult(f"large-{name}", f"{keys:,} keys: {STEP_TITLES[name]}")
+        for name in STEP_TITLES
+    }
     for number in range(settings.rounds):
-        for index in order(number):
+        for index in get_server_order(number):
             program = programs[index]
-            quota = f"--quota-backend-bytes={max(8 << 30, keys * ROOM)}"
-            member = Member(program, root / f"large-{program.label}-{keys}", (quota,))
-            member.patience = START_SECONDS
+            quota = f"--quota-backend-bytes={max(8 << 30, keys * QUOTA_BYTES_PER_KEY)}"
+            member = MemberProcess(program, root / f"large-{program.label}-{keys}", (quota,))
+            member.start_timeout = START_TIMEOUT_SECONDS
             try:
-                _steps(LargeStore(member, keys, settings), program.label, outcomes, say)
+                _run_steps(LargeStoreBenchmark(member, keys, settings), program.label, results, log)
             finally:
                 if keep:
                     member.stop()
                 else:
-                    member.discard()
-    return list(outcomes.values())
+                    member.stop_and_delete()
+    return list(results.values())
 
 
-def _steps(store: LargeStore, label: str, outcomes: dict[str, Outcome], say: Say) -> None:
+def _run_steps(
+    benchmark: LargeStoreBenchmark,
+    label: str,
+    results: dict[str, WorkloadResult],
+    log: ProgressLogger,
+) -> None:
     """One server's steps; after one that fails the others cannot be done."""
-    for name, step in store.steps().items():
-        began = time.perf_counter()
+    for name, step in benchmark.list_steps().items():
+        started_at = time.perf_counter()
         try:
             sample = step()
-        except EXPECTED as error:
-            outcomes[name].errors[label] = str(error) or repr(error)
-            say(f"large-{name}: {label} FAILED: {error}")
+        except EXPECTED_ERRORS as error:
+            results[name].errors[label] = str(error) or repr(error)
+            log(f"large-{name}: {label} FAILED: {error}")
             return
-        outcomes[name].samples.setdefault(label, []).append(sample)
-        say(f"large-{name}: {label} {time.perf_counter() - began:.1f} s")
+        results[name].samples.setdefault(label, []).append(sample)
+        log(f"large-{name}: {label} {time.perf_counter() - started_at:.1f} s")

@@ -12,292 +12,329 @@ from pathlib import Path
 from typing import Final
 
 from bench import attacks
-from bench.attacks import IN_ONE_TXN, Attack, Neighbour, Store
-from bench.client import PUT, RANGE, Call, Client
-from bench.connection import Failure
-from bench.load import quiet
-from bench.measure import Meter, Sample, latencies
-from bench.members import Ask, Member, Program, Server, first_get
-from bench.runner import Make, Outcome, Say
+from bench.attacks import PUTS_PER_TXN, Attack, AttackDataset, NoisyNeighbor
+from bench.client import PUT, RANGE, GrpcClient, RpcCall
+from bench.connection import StreamFailure
+from bench.load import gc_disabled
+from bench.measure import CpuMeter, RoundMetrics, compute_latency_percentiles
+from bench.members import (
+    MemberProcess,
+    ReadinessProbe,
+    ServerProgram,
+    ServerUnderTest,
+    probe_with_get,
+)
+from bench.runner import ProgressLogger, ServerFactory, WorkloadResult
 from bench.sources import VALUE
-from bench.wire import LoadError, Loop, Patience
-from bench.workloads import Settings, Workload, with_client
+from bench.wire import EpollLoop, LoadError, ResponseWatchdog
+from bench.workloads import BenchmarkSettings, Workload, run_with_client
 from kvorum.common.pb import etcdserverpb as pb
 
-KEYS: Final = 200_000
-CLIENTS: Final = 4
-REST: Final = 0.005
+DEFAULT_KEY_COUNT: Final = 200_000
+CLIENT_COUNT: Final = 4
+THINK_TIME_SECONDS: Final = 0.005
 """Seconds between an answer and the client's next request. Without a rest thousands of quick
 requests would hide a stall, which each client sees only once."""
 
-LOOK_EVERY: Final = 0.01
-FIRST_ROUND: Final = 6.0
+POLL_INTERVAL_SECONDS: Final = 0.01
+MAX_OVERTIME_SECONDS: Final = 6.0
 """Seconds that a measurement is longer, at most, so that the neighbour's first round is over."""
 
-CALM: Final = 0.1
+IDLE_CPU_THRESHOLD: Final = 0.1
 """Of a core: what a server uses that has nothing to do."""
 
-CALM_TIMEOUT: Final = 20.0
+IDLE_TIMEOUT_SECONDS: Final = 20.0
 
-P99_MS: Final = 50.0
-WORST_MS: Final = 250.0
+P99_LIMIT_MS: Final = 50.0
+MAX_LATENCY_MS: Final = 250.0
 """What Kvorum promises for puts beside any neighbour."""
 
 _clock = time.perf_counter
 
 
-class Modest:
+class WellBehavedClients:
     """Clients that put a key and get it, in turn, one request at a time."""
 
     def __init__(self, port: int, prefix: bytes) -> None:
-        self.puts: list[Call] = []
-        self.gets: list[Call] = []
+        self.puts: list[RpcCall] = []
+        self.gets: list[RpcCall] = []
         self._prefix = prefix
-        self._made = 0
-        self._loop = Loop()
-        clients = [Client(port) for _ in range(CLIENTS)]
-        self._clients = {client.wire: client for client in clients}
+        self._put_count = 0
+        self._loop = EpollLoop()
+        clients = [GrpcClient(port) for _ in range(CLIENT_COUNT)]
+        self._clients = {client.channel: client for client in clients}
         self._loop.add(self._clients)
-        self._resting = deque((0.0, client) for client in clients)
-        self._open: dict[Client, Call] = {}
-        self._written: dict[Client, bytes] = {}
+        self._idle = deque((0.0, client) for client in clients)
+        self._in_flight: dict[GrpcClient, RpcCall] = {}
+        self._written: dict[GrpcClient, bytes] = {}
 
     def close(self) -> None:
         self._loop.close()
 
-    def run(self, over: Callable[[], bool]) -> None:
-        """Go on until ``over`` says so."""
-        patience = Patience()
-        while not over():
-            while self._resting and self._resting[0][0] <= _clock():
-                client = self._resting.popleft()[1]
-                self._open[client] = self._next(client)
-                self._loop.send(client.wire)
-            self._receive(patience)
+    def run_until(self, is_done: Callable[[], bool]) -> None:
+        """Go on until ``is_done`` says so."""
+        watchdog = ResponseWatchdog()
+        while not is_done():
+            while self._idle and self._idle[0][0] <= _clock():
+                client = self._idle.popleft()[1]
+                self._in_flight[client] = self._start_next_call(client)
+                self._loop.flush_channel(client.channel)
+            self._receive_responses(watchdog)
 
     def run_for(self, seconds: float) -> None:
         deadline = _clock() + seconds
-        self.run(lambda: _clock() >= deadline)
+        self.run_until(lambda: _clock() >= deadline)
 
-    def finish(self) -> None:
+    def drain(self) -> None:
         """Wait for what is open."""
-        patience = Patience()
-        while self._open:
-            self._receive(patience)
+        watchdog = ResponseWatchdog()
+        while self._in_flight:
+            self._receive_responses(watchdog)
 
-    def _next(self, client: Client) -> Call:
+    def _start_next_call(self, client: GrpcClient) -> RpcCall:
         key = self._written.pop(client, None)
         if key is not None:
-            self.gets.append(client.begin(RANGE, pb.RangeRequest(key=key)))
+            self.gets.append(client.start_call(RANGE, pb.RangeRequest(key=key)))
             return self.gets[-1]
-        self._made += 1
-        key = self._written[client] = self._prefix + b"%012d" % self._made
-        self.puts.append(client.begin(PUT, pb.PutRequest(key=key, value=VALUE)))
+        self._put_count += 1
+        key = self._written[client] = self._prefix + b"%012d" % self._put_count
+        self.puts.append(client.start_call(PUT, pb.PutRequest(key=key, value=VALUE)))
         return self.puts[-1]
 
-    def _receive(self, patience: Patience) -> None:
-        due = self._resting[0][0] - _clock() if self._resting else LOOK_EVERY
-        if not self._loop.sleep(min(due, LOOK_EVERY)):
-            patience.check(lambda: f"{len(self._open)} of the modest clients wait")
+    def _receive_responses(self, watchdog: ResponseWatchdog) -> None:
+        due = self._idle[0][0] - _clock() if self._idle else POLL_INTERVAL_SECONDS
+        if not self._loop.wait_readable(min(due, POLL_INTERVAL_SECONDS)):
+            watchdog.raise_if_expired(lambda: f"{len(self._in_flight)} of the modest clients wait")
             return
-        patience.progress()
-        for wire, done in self._loop.turn(0):
-            client = self._clients[wire]
-            client.settle(done)
-            call = self._open.get(client)
-            if call is not None and call.ended is not None:
-                del self._open[client]
-                self._resting.append((call.ended + REST, client))
-            if wire.connection.out:
-                self._loop.send(wire)
+        watchdog.reset()
+        for channel, done in self._loop.poll(0):
+            client = self._clients[channel]
+            client.complete_calls(done)
+            call = self._in_flight.get(client)
+            if call is not None and call.ended_at is not None:
+                del self._in_flight[client]
+                self._idle.append((call.ended_at + THINK_TIME_SECONDS, client))
+            if channel.connection.out:
+                self._loop.flush_channel(channel)
 
-    def forget(self) -> None:
+    def reset_measurements(self) -> None:
         """Measure from now on."""
         self.puts.clear()
         self.gets.clear()
 
-    def verify(self, client: Client) -> None:
+    def verify_puts(self, client: GrpcClient) -> None:
         """Every good put must have left its key, and been seen by the get after it."""
-        failed = len(self.failures())
-        found = client.count(self._prefix)
-        if not self._made - failed <= found <= self._made:
-            raise LoadError(f"{failed} of {self._made} puts failed, but there are {found} keys")
-        good = [call for call in self.gets if call.failure is None]
-        unseen = sum(not call.result(pb.RangeResponse).kvs for call in good)
+        failed = len(self.list_failures())
+        count = client.count_keys(self._prefix)
+        if not self._put_count - failed <= count <= self._put_count:
+            raise LoadError(
+                f"{failed} of {self._put_count} puts failed, but there are {count} keys"
+            )
+        successful = [call for call in self.gets if call.failure is None]
+        unseen = sum(not call.parse_response(pb.RangeResponse).kvs for call in successful)
         if unseen > failed:
             raise LoadError(f"{unseen} gets did not find what had been put")
 
-    def failures(self) -> list[Failure]:
+    def list_failures(self) -> list[StreamFailure]:
         return [call.failure for call in (*self.puts, *self.gets) if call.failure is not None]
 
-    def sample(self) -> Sample:
-        puts, gets = (_waited(calls) for calls in (self.puts, self.gets))
+    def compute_metrics(self) -> RoundMetrics:
+        puts, gets = (_get_call_latencies(calls) for calls in (self.puts, self.gets))
         return {
-            **latencies(puts),
+            **compute_latency_percentiles(puts),
             "max_ms": max(*puts, *gets) * 1e3,  # a single stall may hit only gets
-            **latencies(gets, "read_"),
-            "failed": float(len(self.failures())),
+            **compute_latency_percentiles(gets, "read_"),
+            "failed": float(len(self.list_failures())),
         }
 
 
-def _waited(calls: Sequence[Call]) -> list[float]:
+def _get_call_latencies(calls: Sequence[RpcCall]) -> list[float]:
     """Seconds; a call that failed has waited, too."""
-    return [call.ended - call.started for call in calls if call.ended is not None]
+    return [call.ended_at - call.started_at for call in calls if call.ended_at is not None]
 
 
 @dataclass(frozen=True, slots=True)
-class Beside:
+class NoisyNeighborWorkload:
     """Modest clients beside one attack."""
 
     name: str
     title: str
     attack: Attack
-    store: Store
-    say: Say
+    dataset: AttackDataset
+    log: ProgressLogger
 
-    def prepare(self, member: Server) -> None:
-        self.store.fill(member)
+    def prepare(self, server: ServerUnderTest) -> None:
+        self.dataset.populate(server)
 
-    def round(self, member: Server, number: int, settings: Settings) -> Sample:
-        prefix = b"%s/%d/" % (self.name.encode(), number)
+    def run_round(
+        self, server: ServerUnderTest, round_number: int, settings: BenchmarkSettings
+    ) -> RoundMetrics:
+        prefix = b"%s/%d/" % (self.name.encode(), round_number)
         with (
-            closing(Neighbour(member.port, self.attack, self.store)) as neighbour,
-            closing(Modest(member.port, prefix)) as modest,
-            quiet(),
+            closing(NoisyNeighbor(server.port, self.attack, self.dataset)) as neighbor,
+            closing(WellBehavedClients(server.port, prefix)) as clients,
+            gc_disabled(),
         ):
-            modest.run_for(settings.warm_up)
-            modest.forget()
-            busy = self._measure(member, modest, neighbour, settings.seconds)
-            modest.finish()
-            neighbour.stop()
-        with_client(member, modest.verify)
-        self._tell(member, modest, neighbour)
-        _calm(member)
+            clients.run_for(settings.warm_up)
+            clients.reset_measurements()
+            busy = self._run_under_attack(server, clients, neighbor, settings.seconds)
+            clients.drain()
+            neighbor.stop()
+        run_with_client(server, clients.verify_puts)
+        self._log_failures(server, clients, neighbor)
+        _wait_until_idle(server)
         return {
-            **modest.sample(),
-            "attacks": float(neighbour.answered),
-            "attacks_refused": float(neighbour.refused),
+            **clients.compute_metrics(),
+            "attacks": float(neighbor.completed),
+            "attacks_refused": float(neighbor.rejected),
             **busy,
         }
 
-    def _measure(
-        self, member: Server, modest: Modest, neighbour: Neighbour, seconds: float
-    ) -> Sample:
+    def _run_under_attack(
+        self,
+        member: ServerUnderTest,
+        clients: WellBehavedClients,
+        neighbor: NoisyNeighbor,
+        seconds: float,
+    ) -> RoundMetrics:
         """All at once, for so long; returns who else used the machine."""
-        meter = Meter(member)
+        meter = CpuMeter(member)
         meter()
-        began, before = _clock(), neighbour.cpu_seconds()
-        neighbour.begin()
-        modest.run(lambda: _enough(neighbour, _clock() - began - seconds))
-        used = (neighbour.cpu_seconds() - before) / (_clock() - began)
+        started_at, before = _clock(), neighbor.cpu_seconds()
+        neighbor.start_attack()
+        clients.run_until(lambda: _can_stop_measuring(neighbor, _clock() - started_at - seconds))
+        used = (neighbor.cpu_seconds() - before) / (_clock() - started_at)
         meter()
-        others = meter.costs(len(modest.puts))["others_busy"] - used
+        others = meter.compute_cpu_metrics(len(clients.puts))["others_busy"] - used
         return {"neighbour_busy": used, "others_busy": max(0.0, others)}
 
-    def _tell(self, member: Server, modest: Modest, neighbour: Neighbour) -> None:
+    def _log_failures(
+        self, member: ServerUnderTest, clients: WellBehavedClients, neighbor: NoisyNeighbor
+    ) -> None:
         """Why requests failed."""
-        who = f"{self.name}: {member.program.label}"
-        failures = modest.failures()
+        label = f"{self.name}: {member.program.label}"
+        failures = clients.list_failures()
         if failures:
-            self.say(f"{who}: {len(failures)} requests failed, the first: {failures[0].message}")
-        if neighbour.refused:
-            self.say(f"{who}: the neighbour was refused: {neighbour.refusal}")
+            self.log(f"{label}: {len(failures)} requests failed, the first: {failures[0].message}")
+        if neighbor.rejected:
+            self.log(f"{label}: the neighbour was refused: {neighbor.last_error}")
 
 
-def _enough(neighbour: Neighbour, longer: float) -> bool:
+def _can_stop_measuring(neighbor: NoisyNeighbor, overtime: float) -> bool:
     """Whether it was measured for so many seconds longer than needed that it can end."""
-    return longer >= (0 if neighbour.look() else FIRST_ROUND)
+    return overtime >= (0 if neighbor.poll_finished_rounds() else MAX_OVERTIME_SECONDS)
 
 
-def _calm(member: Server) -> None:
+def _wait_until_idle(member: ServerUnderTest) -> None:
     """Wait until a server is done with what the neighbour left, so that the next is alone."""
-    deadline = _clock() + CALM_TIMEOUT
-    began, used = _clock(), member.cpu_seconds()
+    deadline = _clock() + IDLE_TIMEOUT_SECONDS
+    sampled_at, used = _clock(), member.cpu_seconds()
     while _clock() < deadline:
         time.sleep(0.2)
-        before = began, used
-        began, used = _clock(), member.cpu_seconds()
-        if used - before[1] < CALM * (began - before[0]):
+        before = sampled_at, used
+        sampled_at, used = _clock(), member.cpu_seconds()
+        if used - before[1] < IDLE_CPU_THRESHOLD * (sampled_at - before[0]):
             return
 
 
-def of_neighbours(keys: int, say: Say) -> list[Workload]:
+def list_neighbor_workloads(keys: int, log: ProgressLogger) -> list[Workload]:
     """The workloads of ``--neighbour`` with a store of so many keys, the quiet one first."""
-    store = Store(max(IN_ONE_TXN, keys // IN_ONE_TXN * IN_ONE_TXN))
-    ranges = f"{attacks.RANGES} ranges at once, sorting {store.sorted:,} keys"
-    txn = f"a transaction that sorts {store.keys:,} keys {attacks.SORTS} times"
-    kinds: tuple[tuple[str, str, Attack], ...] = (
-        ("quiet", "nobody else", attacks.nothing),
-        ("ranges", ranges, attacks.sorted_ranges),
-        ("watches", f"{store.watches:,} watches on one stream", attacks.watches),
-        ("txn", txn, attacks.sorted_txn),
-        ("large", f"a range of {store.large} values of 1 MB", attacks.large_range),
-        ("leases", f"a list of {store.leases:,} leases", attacks.lease_list),
-        ("lease-keys", f"a lease's {store.leased:,} keys", attacks.lease_keys),
-        ("count", f"a count of {store.keys:,} keys, old revision", attacks.old_count),
-        ("history", f"a watch that begins {store.keys:,} events ago", attacks.history),
-        ("snapshots", f"{attacks.SNAPSHOTS} backups that nobody reads", attacks.snapshots),
-        ("delete", f"{store.again:,} keys deleted and put again", attacks.delete_range),
+    dataset = AttackDataset(max(PUTS_PER_TXN, keys // PUTS_PER_TXN * PUTS_PER_TXN))
+    ranges = (
+        f"{attacks.CONCURRENT_RANGES} ranges at once, sorting {dataset.sorted_key_count:,} keys"
     )
-    return [Beside(f"neighbour-{name}", title, do, store, say) for name, title, do in kinds]
+    txn = f"a transaction that sorts {dataset.keys:,} keys {attacks.SORTS_PER_TXN} times"
+    cases: tuple[tuple[str, str, Attack], ...] = (
+        ("quiet", "nobody else", attacks.stay_idle),
+        ("ranges", ranges, attacks.send_sorted_ranges),
+        ("watches", f"{dataset.watch_count:,} watches on one stream", attacks.create_many_watches),
+        ("txn", txn, attacks.send_sorted_txn),
+        (
+            "large",
+            f"a range of {dataset.large_value_count} values of 1 MB",
+            attacks.read_large_values,
+        ),
+        ("leases", f"a list of {dataset.lease_count:,} leases", attacks.list_leases),
+        ("lease-keys", f"a lease's {dataset.leased_key_count:,} keys", attacks.list_lease_keys),
+        ("count", f"a count of {dataset.keys:,} keys, old revision", attacks.count_at_old_revision),
+        ("history", f"a watch that begins {dataset.keys:,} events ago", attacks.watch_full_history),
+        (
+            "snapshots",
+            f"{attacks.CONCURRENT_SNAPSHOTS} backups that nobody reads",
+            attacks.stall_snapshot_streams,
+        ),
+        (
+            "delete",
+            f"{dataset.rewritten_key_count:,} keys deleted and put again",
+            attacks.delete_and_rewrite_keys,
+        ),
+    )
+    return [
+        NoisyNeighborWorkload(f"neighbour-{name}", title, attack, dataset, log)
+        for name, title, attack in cases
+    ]
 
 
-class Kept(Member):
+class ReusableMember(MemberProcess):
     """A member that stays up, with its data, from one workload to the next."""
 
-    def start(self, ask: Ask = first_get) -> float:
-        if not self.running():
-            return super().start(ask)
-        self.reset_peak()
+    def start(self, probe: ReadinessProbe = probe_with_get) -> float:
+        if not self.is_running():
+            return super().start(probe)
+        self.reset_peak_memory()
         return 0.0
 
-    def discard(self) -> None:
-        """That is for `keeping` to do."""
+    def stop_and_delete(self) -> None:
+        """That is for `reusable_member_factory` to do."""
 
 
 @contextmanager
-def keeping() -> Iterator[Make]:
+def reusable_member_factory() -> Iterator[ServerFactory]:
     """Makes one member of each program, for all workloads."""
-    members: dict[str, Kept] = {}
+    members: dict[str, ReusableMember] = {}
 
-    def make(program: Program, root: Path, workload: Workload) -> Server:
+    def get_or_create_member(
+        program: ServerProgram, root: Path, workload: Workload
+    ) -> ServerUnderTest:
         if program.label not in members:
-            members[program.label] = Kept(program, root)
+            members[program.label] = ReusableMember(program, root)
         return members[program.label]
 
     try:
-        yield make
+        yield get_or_create_member
     finally:
         for member in members.values():
-            Member.discard(member)
+            MemberProcess.stop_and_delete(member)
 
 
-def table(outcomes: Sequence[Outcome], labels: Sequence[str]) -> str:
+def format_latency_table(results: Sequence[WorkloadResult], labels: Sequence[str]) -> str:
     """Puts beside each neighbour, and whether the second server keeps its promise."""
-    width = max(len(outcome.title) for outcome in outcomes)
+    width = max(len(result.title) for result in results)
     lines = [
-        f"ms: p50 and p99 of puts, worst of all; {labels[1]} promises a p99 of {P99_MS:.0f} "
-        f"and a worst of {WORST_MS:.0f}",
+        f"ms: p50 and p99 of puts, worst of all; {labels[1]} promises a p99 of {P99_LIMIT_MS:.0f} "
+        f"and a worst of {MAX_LATENCY_MS:.0f}",
         "  ".join([" " * width, *(label.rjust(24) for label in labels)]),
     ]
-    for outcome in outcomes:
-        cells = [_cells(outcome, label) for label in labels]
-        lines.append("  ".join([outcome.title.ljust(width), *cells, verdict(outcome, labels[1])]))
+    for result in results:
+        cells = [_format_latency_cells(result, label) for label in labels]
+        lines.append(
+            "  ".join([result.title.ljust(width), *cells, check_latency_limits(result, labels[1])])
+        )
     return "\n".join(lines)
 
 
-def _cells(outcome: Outcome, label: str) -> str:
-    summary = outcome.summary(label)
+def _format_latency_cells(result: WorkloadResult, label: str) -> str:
+    summary = result.summarize_metrics(label)
     if not summary:
         return "FAILED".rjust(24)
-    figures = (summary["p50_ms"].middle, summary["p99_ms"].middle, summary["max_ms"].high)
-    return "".join(f"{value:8,.1f}" for value in figures)
+    values = (summary["p50_ms"].median, summary["p99_ms"].median, summary["max_ms"].high)
+    return "".join(f"{value:8,.1f}" for value in values)
 
 
-def verdict(outcome: Outcome, label: str) -> str:
+def check_latency_limits(result: WorkloadResult, label: str) -> str:
     """Whether both bounds hold: the p99's median, and the longest wait of all rounds."""
-    summary = outcome.summary(label)
-    if not summary or label in outcome.errors:
+    summary = result.summarize_metrics(label)
+    if not summary or label in result.errors:
         return "FAILED"
-    holds = summary["p99_ms"].middle <= P99_MS and summary["max_ms"].high <= WORST_MS
-    return "holds" if holds else "TOO SLOW"
+    passed = summary["p99_ms"].median <= P99_LIMIT_MS and summary["max_ms"].high <= MAX_LATENCY_MS
+    return "holds" if passed else "TOO SLOW"

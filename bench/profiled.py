@@ -12,18 +12,18 @@ import runpy
 import sys
 
 
-def run(output: str, script: str) -> None:
+def profile_script(output: str, script: str) -> None:
     """Run the script as the main module, with what is left of ``sys.argv``."""
     profiler = cProfile.Profile()
     kill = os.kill
 
-    def write_and_kill(pid: int, number: int) -> None:
+    def dump_stats_and_kill(pid: int, signum: int) -> None:
         if pid == os.getpid():
             profiler.disable()
             profiler.dump_stats(output)
-        kill(pid, number)
+        kill(pid, signum)
 
-    os.kill = write_and_kill
+    os.kill = dump_stats_and_kill
     profiler.enable()
     try:
         runpy.run_path(script, run_name="__main__")
@@ -34,4 +34,4 @@ def run(output: str, script: str) -> None:
 
 if __name__ == "__main__":
     target, *sys.argv = sys.argv[1:]
-    run(target, sys.argv[0])
+    profile_script(target, sys.argv[0])

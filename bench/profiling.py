@@ -10,42 +10,46 @@ from pathlib import Path
 from typing import Final
 
 from bench.measure import METRICS
-from bench.members import Program
-from bench.runner import one_member
+from bench.members import ServerProgram
+from bench.runner import create_single_member
 from bench.wire import LoadError
-from bench.workloads import Offered, Settings, Workload
+from bench.workloads import BenchmarkSettings, FixedRatePutWorkload, Workload
 
-LAUNCHER: Final = Path(__file__).with_name("profiled.py")
-LINES: Final = 40
+WRAPPER_SCRIPT: Final = Path(__file__).with_name("profiled.py")
+REPORT_LINES: Final = 40
 PROFILED_RATE: Final = 2_000
 """Puts/s offered to a profiled member, which is several times slower than usual."""
 
 
-def profile(
-    program: Program, workload: Workload, settings: Settings, root: Path, output: Path
+def profile_workload(
+    program: ServerProgram,
+    workload: Workload,
+    settings: BenchmarkSettings,
+    root: Path,
+    output: Path,
 ) -> str:
     """The functions that took most of the event loop's time; ``output`` gets the raw profile.
 
     Only the main thread is profiled, which holds the event loop. The program must be a Python
     script. Raises LoadError when it left no profile.
     """
-    if isinstance(workload, Offered):
+    if isinstance(workload, FixedRatePutWorkload):
         workload.rate = PROFILED_RATE
     script = shutil.which(program.command[0]) or program.command[0]
-    command = (sys.executable, str(LAUNCHER), str(output), script)
-    member = one_member(Program(program.label, command), root / "profile", workload)
+    command = (sys.executable, str(WRAPPER_SCRIPT), str(output), script)
+    member = create_single_member(ServerProgram(program.label, command), root / "profile", workload)
     output.unlink(missing_ok=True)
     try:
         member.start()
         workload.prepare(member)
-        sample = workload.round(member, 0, settings)
+        sample = workload.run_round(member, 0, settings)
         member.stop()
         if not output.exists():
-            raise LoadError(f"no profile was written: {member.log_tail()}")
+            raise LoadError(f"no profile was written: {member.read_log_tail()}")
     finally:
-        member.discard()
+        member.stop_and_delete()
     text = io.StringIO()
     stats = pstats.Stats(str(output), stream=text)
-    stats.strip_dirs().sort_stats("tottime").print_stats(LINES)
-    figures = (f"{METRICS[name].title}: {value:,.2f}" for name, value in sample.items())
-    return "\n".join((text.getvalue(), workload.name, *figures, str(output)))
+    stats.strip_dirs().sort_stats("tottime").print_stats(REPORT_LINES)
+    metrics = (f"{METRICS[name].title}: {value:,.2f}" for name, value in sample.items())
+    return "\n".join((text.getvalue(), workload.name, *metrics, str(output)))

@@ -10,31 +10,31 @@ from pathlib import Path
 from typing import Final
 
 from bench.client import RpcError
-from bench.measure import METRICS, Sample
-from bench.members import Member, Program, SecureMember, Server
-from bench.stats import Summary, ratio, summarize
-from bench.users import CheckingMember
+from bench.measure import METRICS, RoundMetrics
+from bench.members import MemberProcess, ServerProgram, ServerUnderTest, TlsMember
+from bench.stats import MetricSummary, ratio, summarize
+from bench.users import AuthEnabledMember
 from bench.wire import LoadError
-from bench.workloads import Offered, Settings, Unary, Workload
+from bench.workloads import BenchmarkSettings, FixedRatePutWorkload, UnaryWorkload, Workload
 
-Say = Callable[[str], None]
+ProgressLogger = Callable[[str], None]
 
-EXPECTED: Final = (LoadError, RpcError, OSError, ValueError)
+EXPECTED_ERRORS: Final = (LoadError, RpcError, OSError, ValueError)
 """What a server that misbehaves or is missing raises; anything else is a fault of ours."""
-LEAST_PROBE: Final = 1.0
+MIN_PROBE_SECONDS: Final = 1.0
 """Seconds in which the first server's rate is found. In fewer, one slow sync could be all."""
 
 
 @dataclass(slots=True)
-class Outcome:
+class WorkloadResult:
     """A workload's samples by server label, and why a server has none or too few."""
 
     name: str
     title: str
-    samples: dict[str, list[Sample]] = field(default_factory=dict)
+    samples: dict[str, list[RoundMetrics]] = field(default_factory=dict)
     errors: dict[str, str] = field(default_factory=dict)
 
-    def summary(self, label: str) -> dict[str, Summary]:
+    def summarize_metrics(self, label: str) -> dict[str, MetricSummary]:
         """Every metric's summary over the rounds."""
         samples = self.samples.get(label, [])
         names = {name: None for sample in samples for name in sample}
@@ -43,125 +43,140 @@ class Outcome:
             for name in names
         }
 
-    def ratios(self, labels: Sequence[str]) -> dict[str, float]:
+    def compute_ratios(self, labels: Sequence[str]) -> dict[str, float]:
         """The last one's median over the best of the others, for what they have."""
-        *others, last = (self.summary(label) for label in labels)
-        found = {}
+        *others, last = (self.summarize_metrics(label) for label in labels)
+        ratios = {}
         for name in last:
-            medians = [other[name].middle for other in others if name in other]
+            medians = [other[name].median for other in others if name in other]
             if medians:
                 best = max if METRICS[name].better == "higher" else min
-                found[name] = ratio(last[name].middle, best(medians))
-        return found
+                ratios[name] = ratio(last[name].median, best(medians))
+        return ratios
 
 
-def order(round_number: int) -> tuple[int, int]:
+def get_server_order(round_number: int) -> tuple[int, int]:
     """Who goes first: A B, B A, A B ... so that neither has the better place."""
     return (0, 1) if round_number % 2 == 0 else (1, 0)
 
 
-Make = Callable[[Program, Path, Workload], Server]
+ServerFactory = Callable[[ServerProgram, Path, Workload], ServerUnderTest]
 
 
-def one_member(program: Program, root: Path, workload: Workload) -> Member:
+def create_single_member(program: ServerProgram, root: Path, workload: Workload) -> MemberProcess:
     """A cluster of one, of the kind that the end of the workload's name asks for."""
-    kinds = {"tls": SecureMember, "token": CheckingMember}
-    return kinds.get(workload.name.rpartition("-")[2], Member)(program, root)
+    classes = {"tls": TlsMember, "token": AuthEnabledMember}
+    return classes.get(workload.name.rpartition("-")[2], MemberProcess)(program, root)
 
 
-class Runner:
+class WorkloadRunner:
     """Compares two programs. ``root`` is where data directories are made, and deleted again;
-    ``make`` makes what is measured."""
+    ``make_server`` makes what is measured."""
 
     def __init__(
         self,
-        programs: Sequence[Program],
+        programs: Sequence[ServerProgram],
         root: Path,
-        settings: Settings,
-        say: Say,
-        make: Make = one_member,
+        settings: BenchmarkSettings,
+        log: ProgressLogger,
+        make_server: ServerFactory = create_single_member,
     ) -> None:
         self.programs = programs
         self.settings = settings
         self._root = root
-        self._say = say
-        self._make = make
-        self._reached: dict[str, float] = {}
+        self._log = log
+        self._make_server = make_server
+        self._max_put_rates: dict[str, float] = {}
 
-    def run(self, workload: Workload) -> Outcome:
+    def run(self, workload: Workload) -> WorkloadResult:
         """All rounds of one workload, each server on a fresh data directory."""
-        began = time.perf_counter()
-        if isinstance(workload, Offered):
-            workload.rate = workload.share * self._capacity()
-        outcome = Outcome(workload.name, workload.title)
-        members: list[Server] = [
-            self._make(program, self._root / workload.name / str(number), workload)
+        started_at = time.perf_counter()
+        if isinstance(workload, FixedRatePutWorkload):
+            workload.rate = workload.fraction * self._get_baseline_rate()
+        result = WorkloadResult(workload.name, workload.title)
+        members: list[ServerUnderTest] = [
+            self._make_server(program, self._root / workload.name / str(number), workload)
             for number, program in enumerate(self.programs)
         ]
         try:
-            self._rounds(workload, members, outcome)
+            self._run_rounds(workload, members, result)
         finally:
             for member in members:
-                member.discard()
-        self._note(outcome)
-        self._say(f"{workload.name}: {time.perf_counter() - began:.1f} s")
-        return outcome
+                member.stop_and_delete()
+        self._record_baseline_rate(result)
+        self._log(f"{workload.name}: {time.perf_counter() - started_at:.1f} s")
+        return result
 
-    def _rounds(self, workload: Workload, members: list[Server], outcome: Outcome) -> None:
+    def _run_rounds(
+        self, workload: Workload, members: list[ServerUnderTest], result: WorkloadResult
+    ) -> None:
         for member in members:
-            self._try(member, outcome, lambda m: self._begin(workload, m))
+            self._try_step(member, result, lambda m: self._start_and_prepare(workload, m))
         for number in range(self.settings.rounds):
-            for index in order(number):
-                self._try(members[index], outcome, lambda m: self._one(workload, m, outcome))
+            for index in get_server_order(number):
+                self._try_step(
+                    members[index], result, lambda m: self._run_round(workload, m, result)
+                )
         for member in members:
-            self._try(member, outcome, lambda m: self._memory(m, outcome))
+            self._try_step(member, result, lambda m: self._record_memory(m, result))
 
-    def _try(self, member: Server, outcome: Outcome, step: Callable[[Server], None]) -> None:
+    def _try_step(
+        self,
+        member: ServerUnderTest,
+        result: WorkloadResult,
+        step: Callable[[ServerUnderTest], None],
+    ) -> None:
         """One step on one server; after its first error a server is left out."""
         label = member.program.label
-        if label in outcome.errors:
+        if label in result.errors:
             return
         try:
             step(member)
-        except EXPECTED as error:
-            outcome.errors[label] = str(error) or repr(error)
-            self._say(f"{outcome.name}: {label} FAILED: {outcome.errors[label]}")
+        except EXPECTED_ERRORS as error:
+            result.errors[label] = str(error) or repr(error)
+            self._log(f"{result.name}: {label} FAILED: {result.errors[label]}")
             member.stop()
 
-    def _begin(self, workload: Workload, member: Server) -> None:
+    def _start_and_prepare(self, workload: Workload, member: ServerUnderTest) -> None:
         member.start()
         workload.prepare(member)
 
-    def _one(self, workload: Workload, member: Server, outcome: Outcome) -> None:
-        samples = outcome.samples.setdefault(member.program.label, [])
+    def _run_round(
+        self, workload: Workload, member: ServerUnderTest, result: WorkloadResult
+    ) -> None:
+        samples = result.samples.setdefault(member.program.label, [])
         os.sync()  # nobody waits for the disk because of what another wrote
-        member.settle()
-        samples.append(workload.round(member, len(samples), self.settings))
+        member.wait_until_stable()
+        samples.append(workload.run_round(member, len(samples), self.settings))
 
-    def _memory(self, member: Server, outcome: Outcome) -> None:
-        memory = member.memory()
-        for sample in outcome.samples.get(member.program.label, []):
+    def _record_memory(self, member: ServerUnderTest, result: WorkloadResult) -> None:
+        memory = member.read_memory_usage()
+        for sample in result.samples.get(member.program.label, []):
             sample["peak_mib"] = memory.peak
             sample["anonymous_mib"] = memory.anonymous
 
-    def _note(self, outcome: Outcome) -> None:
-        first = self.programs[0].label
-        if outcome.name == "put-10x10" and outcome.samples.get(first):
-            self._reached[first] = outcome.summary(first)["rate"].middle
+    def _record_baseline_rate(self, result: WorkloadResult) -> None:
+        baseline = self.programs[0].label
+        if result.name == "put-10x10" and result.samples.get(baseline):
+            self._max_put_rates[baseline] = result.summarize_metrics(baseline)["rate"].median
 
-    def _capacity(self) -> float:
+    def _get_baseline_rate(self) -> float:
         """Puts/s of the first server, 10 x 10; measured now if that workload was left out."""
         program = self.programs[0]
-        if program.label not in self._reached:
-            from bench.workloads import standard
+        if program.label not in self._max_put_rates:
+            from bench.workloads import list_standard_workloads
 
-            probe = next(work for work in standard() if work.name == "put-10x10")
-            assert isinstance(probe, Unary)
-            member = Member(program, self._root / "capacity")
+            probe = next(
+                workload for workload in list_standard_workloads() if workload.name == "put-10x10"
+            )
+            assert isinstance(probe, UnaryWorkload)
+            member = MemberProcess(program, self._root / "capacity")
             try:
                 member.start()
-                settings = replace(self.settings, seconds=max(LEAST_PROBE, self.settings.seconds))
-                self._reached[program.label] = probe.round(member, 0, settings)["rate"]
+                settings = replace(
+                    self.settings, seconds=max(MIN_PROBE_SECONDS, self.settings.seconds)
+                )
+                self._max_put_rates[program.label] = probe.run_round(member, 0, settings)["rate"]
             finally:
-                member.discard()
-        return self._reached[program.label]
+                member.stop_and_delete()
+        return self._max_put_rates[program.label]

@@ -6,7 +6,7 @@ import socket
 import ssl
 
 
-class Port(int):
+class PortWithCredentials(int):
     """A port of 127.0.0.1, and how it is to be spoken to: by TLS if there is a ``context``, as a
     user if there is a ``token``."""
 
@@ -14,30 +14,30 @@ class Port(int):
     token = ""
 
 
-def token_of(port: int) -> str:
-    return port.token if isinstance(port, Port) else ""
+def get_auth_token(port: int) -> str:
+    return port.token if isinstance(port, PortWithCredentials) else ""
 
 
-class SecureSocket:
+class TlsSocket:
     """A plain socket's few methods, with all that has been decrypted in one piece: epoll knows
     nothing of what OpenSSL has read already."""
 
-    def __init__(self, plain: socket.socket, context: ssl.SSLContext) -> None:
-        self._sock = context.wrap_socket(plain, server_hostname="127.0.0.1")
+    def __init__(self, sock: socket.socket, context: ssl.SSLContext) -> None:
+        self._sock = context.wrap_socket(sock, server_hostname="127.0.0.1")
         self.setblocking = self._sock.setblocking
         self.fileno = self._sock.fileno
         self.getpeername = self._sock.getpeername
         self.close = self._sock.close
 
     def recv(self, size: int) -> bytes:
-        parts: list[bytes] = []
+        chunks: list[bytes] = []
         try:
-            while not parts or parts[-1]:
-                parts.append(self._sock.recv(size))
+            while not chunks or chunks[-1]:
+                chunks.append(self._sock.recv(size))
         except ssl.SSLWantReadError:
-            if not parts:
+            if not chunks:
                 raise BlockingIOError from None
-        return b"".join(parts)
+        return b"".join(chunks)
 
     def send(self, data: bytes) -> int:
         try:

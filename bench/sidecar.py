@@ -1,7 +1,7 @@
 """``python -m bench.sidecar``: whether clients notice a sidecar that is stopped, dead or looping.
 
 A few clients put keys at a steady pace, alone and next to noisy neighbors, while the sidecar is in
-one of the `STATES`. The states alternate, and each measurement starts the member again on the same
+one of the `SIDECAR_STATES`. The states alternate, and each measurement starts the member again on the same
 data.
 """
 
@@ -20,23 +20,27 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from bench.__main__ import chosen, data_root, say
-from bench.measure import Sample
-from bench.members import Member, Program
-from bench.neighbour import of_neighbours
+from bench.__main__ import create_data_root, filter_workloads, print_progress
+from bench.measure import RoundMetrics
+from bench.members import MemberProcess, ServerProgram
+from bench.neighbour import list_neighbor_workloads
 from bench.stats import summarize
 from bench.wire import LoadError
-from bench.workloads import Settings
+from bench.workloads import BenchmarkSettings
 from kvorum.sidecar.__main__ import NICENESS
 
-SIGNALS: Final = {"stopped": signal.SIGSTOP, "killed": signal.SIGKILL, "looping": signal.SIGUSR1}
-STATES: Final = ("off", "on", *SIGNALS, "other loop")
+SIGNAL_BY_STATE: Final = {
+    "stopped": signal.SIGSTOP,
+    "killed": signal.SIGKILL,
+    "looping": signal.SIGUSR1,
+}
+SIDECAR_STATES: Final = ("off", "on", *SIGNAL_BY_STATE, "other loop")
 """With "off" and "other loop", there is no sidecar. The latter is the baseline for "looping": an
 unrelated process loops at the sidecar's priority."""
-NEIGHBORS: Final = ("neighbour-quiet", "neighbour-watches", "neighbour-delete")
-START_SECONDS: Final = 30.0
+NEIGHBOR_WORKLOADS: Final = ("neighbour-quiet", "neighbour-watches", "neighbour-delete")
+START_TIMEOUT_SECONDS: Final = 30.0
 
-LOOP_ON_SIGNAL: Final = """
+LOOP_ON_SIGNAL_SCRIPT: Final = """
 import signal, sys
 
 def loop(*_):
@@ -47,7 +51,7 @@ if "kvorum.sidecar" in sys.orig_argv:
     signal.signal(signal.SIGUSR1, loop)
 """
 """A ``sitecustomize`` module that makes an unmodified sidecar loop forever on SIGUSR1."""
-OTHER_LOOP: Final = f"""
+BUSY_LOOP_SCRIPT: Final = f"""
 import contextlib, os
 
 os.nice({NICENESS})
@@ -58,9 +62,9 @@ while True:
 """
 
 
-def sidecar_of(member: Member) -> int:
+def wait_for_sidecar_pid(member: MemberProcess) -> int:
     """Wait until the member's sidecar has started and is idle, and return its process ID."""
-    deadline = time.monotonic() + START_SECONDS
+    deadline = time.monotonic() + START_TIMEOUT_SECONDS
     while time.monotonic() < deadline:
         for pid in Path(f"/proc/{member.pid}/task/{member.pid}/children").read_text().split():
             process = Path("/proc", pid)
@@ -68,43 +72,51 @@ def sidecar_of(member: Member) -> int:
             if is_sidecar and b"poll" in (process / "wchan").read_bytes():
                 return int(pid)
         time.sleep(0.05)
-    raise LoadError(f"the sidecar did not start: {member.log_tail()}")
+    raise LoadError(f"the sidecar did not start: {member.read_log_tail()}")
 
 
 @contextmanager
-def running(root: Path, state: str) -> Iterator[Member]:
+def run_member_with_sidecar_state(root: Path, state: str) -> Iterator[MemberProcess]:
     """Run a member on the data in ``root``, with its sidecar in ``state``."""
     has_sidecar = state not in ("off", "other loop")
-    program = Program("kvorum", (str(Path(sys.executable).with_name("kvorum")),))
-    member = Member(program, root, () if has_sidecar else ("--ui=off",))
-    other = None
+    program = ServerProgram("kvorum", (str(Path(sys.executable).with_name("kvorum")),))
+    member = MemberProcess(program, root, () if has_sidecar else ("--ui=off",))
+    busy_process = None
     try:
         member.start()
         if has_sidecar:
-            pid = sidecar_of(member)
+            pid = wait_for_sidecar_pid(member)
             os.kill(pid, signal.SIGPROF)  # skip its head start
-            if state in SIGNALS:
-                os.kill(pid, SIGNALS[state])
+            if state in SIGNAL_BY_STATE:
+                os.kill(pid, SIGNAL_BY_STATE[state])
         elif state == "other loop":
-            other = subprocess.Popen([sys.executable, "-c", OTHER_LOOP], start_new_session=True)
+            busy_process = subprocess.Popen(
+                [sys.executable, "-c", BUSY_LOOP_SCRIPT], start_new_session=True
+            )
         yield member
     finally:
         member.kill()  # the sidecar exits with it
-        if other is not None:
-            other.kill()
-            other.wait()
+        if busy_process is not None:
+            busy_process.kill()
+            busy_process.wait()
 
 
-def row(title: str, samples: dict[str, list[Sample]], cell: Callable[[list[Sample]], str]) -> str:
-    return title.ljust(20) + "".join(cell(samples[state]).rjust(20) for state in STATES)
+def format_row(
+    title: str,
+    samples: dict[str, list[RoundMetrics]],
+    format_cell: Callable[[list[RoundMetrics]], str],
+) -> str:
+    return title.ljust(20) + "".join(
+        format_cell(samples[state]).rjust(20) for state in SIDECAR_STATES
+    )
 
 
-def p99(samples: list[Sample]) -> str:
-    found = summarize([sample["p99_ms"] for sample in samples])
-    return f"{found.middle:.1f} ({found.low:.1f}..{found.high:.1f})"
+def format_p99(samples: list[RoundMetrics]) -> str:
+    summary = summarize([sample["p99_ms"] for sample in samples])
+    return f"{summary.median:.1f} ({summary.low:.1f}..{summary.high:.1f})"
 
 
-def memory(samples: list[Sample]) -> str:
+def format_peak_memory(samples: list[RoundMetrics]) -> str:
     return f"{max(sample['anonymous_mib'] for sample in samples):.0f}"
 
 
@@ -115,26 +127,35 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=2.0, help="of each measurement")
     parser.add_argument("--keys", type=int, default=20_000, help="the size of the store")
     options = parser.parse_args()
-    workloads = chosen(options.only or NEIGHBORS, of_neighbours(options.keys, say))
-    settings = Settings(options.rounds, options.seconds, 0.3, False)
-    samples: dict[str, dict[str, list[Sample]]] = defaultdict(lambda: defaultdict(list))
-    root = data_root(None)
+    workloads = filter_workloads(
+        options.only or NEIGHBOR_WORKLOADS, list_neighbor_workloads(options.keys, print_progress)
+    )
+    settings = BenchmarkSettings(options.rounds, options.seconds, 0.3, False)
+    samples: dict[str, dict[str, list[RoundMetrics]]] = defaultdict(lambda: defaultdict(list))
+    root = create_data_root(None)
     try:
-        (root / "sitecustomize.py").write_text(LOOP_ON_SIGNAL)
+        (root / "sitecustomize.py").write_text(LOOP_ON_SIGNAL_SCRIPT)
         os.environ["PYTHONPATH"] = str(root)
-        with running(root, "off") as member:
+        with run_member_with_sidecar_state(root, "off") as member:
             workloads[0].prepare(member)
-        for number, state in enumerate(STATES * options.rounds):
-            with running(root, state) as member:
+        for number, state in enumerate(SIDECAR_STATES * options.rounds):
+            with run_member_with_sidecar_state(root, state) as member:
                 for workload in workloads:
-                    sample = workload.round(member, number, settings)
-                    sample["anonymous_mib"] = member.memory().anonymous
+                    sample = workload.run_round(member, number, settings)
+                    sample["anonymous_mib"] = member.read_memory_usage().anonymous
                     samples[workload.name][state].append(sample)
     finally:
         shutil.rmtree(root, ignore_errors=True)
-    for title, cell in (("p99 of puts, ms", p99), ("server memory, MiB", memory)):
-        print(title.ljust(20) + "".join(state.rjust(20) for state in STATES))
-        print("".join(f"{row(name, found, cell)}\n" for name, found in samples.items()))
+    for title, format_cell in (
+        ("p99 of puts, ms", format_p99),
+        ("server memory, MiB", format_peak_memory),
+    ):
+        print(title.ljust(20) + "".join(state.rjust(20) for state in SIDECAR_STATES))
+        print(
+            "".join(
+                f"{format_row(name, by_state, format_cell)}\n" for name, by_state in samples.items()
+            )
+        )
 
 
 if __name__ == "__main__":

@@ -18,170 +18,188 @@ from pathlib import Path
 from typing import Final
 
 from bench import sources
-from bench.cluster import Cluster, status_of
-from bench.load import Load, OpenLoop
-from bench.measure import Meter, Sample, sample_of
-from bench.members import POLL, Member, Program, Server
-from bench.wire import LoadError, Loop
-from bench.workloads import Settings, Workload, verify_puts, with_client
+from bench.cluster import Cluster, get_member_status
+from bench.load import LoadSession, OpenLoopGenerator
+from bench.measure import CpuMeter, RoundMetrics, compute_round_metrics
+from bench.members import POLL_INTERVAL_SECONDS, MemberProcess, ServerProgram, ServerUnderTest
+from bench.wire import EpollLoop, LoadError
+from bench.workloads import BenchmarkSettings, Workload, run_with_client, verify_puts
 
-SOURCE: Final = Path(__file__).with_name("slowfs.c")
-BUILD: Final = Path(__file__).resolve().parent.parent / "build"
-MEMORY: Final = Path("/dev/shm")
-STANDSTILL_EVERY: Final = 8_000
+SLOWFS_SOURCE: Final = Path(__file__).with_name("slowfs.c")
+BUILD_DIR: Final = Path(__file__).resolve().parent.parent / "build"
+TMPFS_DIR: Final = Path("/dev/shm")
+STALL_INTERVAL_MS: Final = 8_000
 """Milliseconds from one standstill, of 3 s, to the next."""
-CATCH_UP_TIMEOUT: Final = 120.0
+CATCH_UP_TIMEOUT_SECONDS: Final = 120.0
 
-WHERE: Final = ("follower", "leader", "all")
+SLOW_TARGETS: Final = ("follower", "leader", "all")
 
 
 class SlowDisk:
-    """A folder, ``path``, below which syncs are slow from when `slow` is called until `quicken`."""
+    """A folder, ``path``, below which syncs are slow from when `set_sync_delay` is called until `clear_sync_delay`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._folder = Path(
-            tempfile.mkdtemp(prefix="slow-disk-", dir=MEMORY if MEMORY.is_dir() else None)
+        self._backing_dir = Path(
+            tempfile.mkdtemp(prefix="slow-disk-", dir=TMPFS_DIR if TMPFS_DIR.is_dir() else None)
         )
-        self._pace = self._folder / "pace"
-        self.quicken()
-        files = self._folder / "files"
+        self._delay_file = self._backing_dir / "pace"
+        self.clear_sync_delay()
+        files = self._backing_dir / "files"
         files.mkdir()
         path.mkdir(parents=True)
-        # It goes on in the background once the folder is there, and ends with `remove`.
-        subprocess.run([file_system(), files, self._pace, path], check=True)
+        # It goes on in the background once the folder is there, and ends with `unmount`.
+        subprocess.run([build_slowfs(), files, self._delay_file, path], check=True)
 
-    def slow(self, each: int, every: int = 0) -> None:
-        """``each`` sync takes so many milliseconds, and ``every`` so many the disk stands still."""
-        self._pace.write_text(f"{each:6} {every:6}")
+    def set_sync_delay(self, sync_ms: int, stall_interval_ms: int = 0) -> None:
+        """``sync_ms`` sync takes so many milliseconds, and ``stall_interval_ms`` so many the disk stands still."""
+        self._delay_file.write_text(f"{sync_ms:6} {stall_interval_ms:6}")
 
-    def quicken(self) -> None:
-        self.slow(0)
+    def clear_sync_delay(self) -> None:
+        self.set_sync_delay(0)
 
-    def remove(self) -> None:
+    def unmount(self) -> None:
         """The folder is gone at once; who still has a file open there keeps it."""
         subprocess.run(["fusermount3", "-u", "-z", self.path], check=True)
-        shutil.rmtree(self._folder)
+        shutil.rmtree(self._backing_dir)
 
 
 @cache
-def file_system() -> Path:
+def build_slowfs() -> Path:
     """The program, compiled now. LoadError says what is missing."""
-    program = BUILD / "slowfs"
-    BUILD.mkdir(exist_ok=True)
+    program = BUILD_DIR / "slowfs"
+    BUILD_DIR.mkdir(exist_ok=True)
     try:
-        library = subprocess.run(
+        pkg_config = subprocess.run(
             ["pkg-config", "--cflags", "--libs", "fuse3"],
             capture_output=True,
             text=True,
             check=True,
         )
-        flags = library.stdout.split()
-        subprocess.run(["cc", "-O1", "-o", program, SOURCE, *flags], check=True)
+        flags = pkg_config.stdout.split()
+        subprocess.run(["cc", "-O1", "-o", program, SLOWFS_SOURCE, *flags], check=True)
     except (OSError, subprocess.CalledProcessError) as error:
-        why = "slow disks need a C compiler, pkg-config, FUSE and its headers (libfuse3-dev)"
-        raise LoadError(f"{why}: {error}") from error
+        message = "slow disks need a C compiler, pkg-config, FUSE and its headers (libfuse3-dev)"
+        raise LoadError(f"{message}: {error}") from error
     return program
 
 
-class SlowCluster(Cluster):
+class SlowDiskCluster(Cluster):
     """Each member has a disk of its own."""
 
-    def __init__(self, program: Program, root: Path) -> None:
+    def __init__(self, program: ServerProgram, root: Path) -> None:
         self._disks: dict[str, SlowDisk] = {}
         super().__init__(program, root)
 
-    def _member(self, name: str) -> Member:
+    def _create_member(self, name: str) -> MemberProcess:
         disk = self._disks[name] = SlowDisk(self._root / name)
-        return Member(self.program, disk.path / "member", self._flags, name)
+        return MemberProcess(self.program, disk.path / "member", self._flags, name)
 
-    def disks(self, where: str) -> list[SlowDisk]:
-        """Those of one of `WHERE`."""
-        return [self._disks[member.name] for member in self.of(where)]
+    def select_disks(self, target: str) -> list[SlowDisk]:
+        """Those of one of `SLOW_TARGETS`."""
+        return [self._disks[member.name] for member in self.select_members(target)]
 
-    def of(self, where: str) -> list[Member]:
+    def select_members(self, target: str) -> list[MemberProcess]:
         members = {"follower": self.followers[:1], "leader": [self.leader], "all": self.members}
-        return members[where]
+        return members[target]
 
-    def discard(self) -> None:
+    def stop_and_delete(self) -> None:
         for disk in self._disks.values():
-            disk.quicken()
+            disk.clear_sync_delay()
         for member in self.members:
             member.stop()
         for disk in self._disks.values():
-            disk.remove()
+            disk.unmount()
         shutil.rmtree(self._root, ignore_errors=True)
 
 
 @dataclass(frozen=True, slots=True)
-class SlowPuts:
-    """Puts at a fixed rate to the leader, while syncs take ``each`` milliseconds."""
+class SlowDiskWorkload:
+    """Puts at a fixed rate to the leader, while syncs take ``sync_ms`` milliseconds."""
 
-    where: str
-    each: int
-    every: int
+    target: str
+    sync_ms: int
+    stall_interval_ms: int
     rate: int
 
     @property
     def name(self) -> str:
-        return f"disk-{'stalls' if self.every else f'{self.each}ms'}-{self.where}"
+        return f"disk-{'stalls' if self.stall_interval_ms else f'{self.sync_ms}ms'}-{self.target}"
 
     @property
     def title(self) -> str:
-        stalls = f", and stand still for 3 s every {self.every / 1000:.0f} s" if self.every else ""
-        return f"put 256 B at {self.rate}/s; syncs of {self.each} ms{stalls}: {self.where}"
+        stalls = (
+            f", and stand still for 3 s every {self.stall_interval_ms / 1000:.0f} s"
+            if self.stall_interval_ms
+            else ""
+        )
+        return f"put 256 B at {self.rate}/s; syncs of {self.sync_ms} ms{stalls}: {self.target}"
 
-    def prepare(self, member: Server) -> None:
+    def prepare(self, server: ServerUnderTest) -> None:
         """Nothing to fill."""
 
-    def round(self, member: Server, number: int, settings: Settings) -> Sample:
-        assert isinstance(member, SlowCluster)
+    def run_round(
+        self, server: ServerUnderTest, round_number: int, settings: BenchmarkSettings
+    ) -> RoundMetrics:
+        assert isinstance(server, SlowDiskCluster)
         # A whole period: every such round then meets one standstill, whenever it begins.
-        settings = replace(settings, seconds=max(settings.seconds, self.every / 1000))
-        slow, disks = member.of(self.where), member.disks(self.where)
+        settings = replace(settings, seconds=max(settings.seconds, self.stall_interval_ms / 1000))
+        slow_members, disks = server.select_members(self.target), server.select_disks(self.target)
         for disk in disks:
-            disk.slow(self.each, self.every)
+            disk.set_sync_delay(self.sync_ms, self.stall_interval_ms)
         try:
-            return self._measure(member, slow, number, settings)
+            return self._measure_puts(server, slow_members, round_number, settings)
         finally:
             for disk in disks:
-                disk.quicken()
+                disk.clear_sync_delay()
 
-    def _measure(
-        self, cluster: SlowCluster, slow: Sequence[Member], number: int, settings: Settings
-    ) -> Sample:
+    def _measure_puts(
+        self,
+        cluster: SlowDiskCluster,
+        slow_members: Sequence[MemberProcess],
+        number: int,
+        settings: BenchmarkSettings,
+    ) -> RoundMetrics:
         prefix = b"%s/%d/" % (self.name.encode(), number)
-        meter, loop = Meter(cluster), Loop()
+        meter, loop = CpuMeter(cluster), EpollLoop()
         try:
-            load = Load(loop, [cluster.port], 10, sources.puts(prefix), settings.indexed)
+            load = LoadSession(
+                loop, [cluster.port], 10, sources.make_put_source(prefix), settings.indexed
+            )
             load.strict = False
-            record = OpenLoop(load, self.rate).run(settings.warm_up, settings.seconds, meter)
+            timings = OpenLoopGenerator(load, self.rate).run(
+                settings.warm_up, settings.seconds, meter
+            )
         finally:
             loop.close()
-        behind = lag(cluster, slow)
+        lag = measure_replication_lag(cluster, slow_members)
         if not load.failures:  # else some that failed may have been done
-            with_client(cluster, lambda client: verify_puts(client, prefix, load.good))
-        return {**sample_of(record, meter), **behind, "failed": float(len(load.failures))}
+            run_with_client(cluster, lambda client: verify_puts(client, prefix, load.ok_count))
+        return {**compute_round_metrics(timings, meter), **lag, "failed": float(len(load.failures))}
 
 
-def lag(cluster: Cluster, members: Sequence[Member]) -> Sample:
+def measure_replication_lag(cluster: Cluster, members: Sequence[MemberProcess]) -> RoundMetrics:
     """What the slowest of ``members`` lacks now, and how long it takes to get there."""
-    began = time.perf_counter()
-    target = max(status_of(member).header.revision for member in cluster.members)
-    lacking = target - min(status_of(member).header.revision for member in members)
-    while min(status_of(member).header.revision for member in members) < target:
-        if time.perf_counter() - began > CATCH_UP_TIMEOUT:
-            raise LoadError(f"a member with a slow disk lacks puts after {CATCH_UP_TIMEOUT:.0f} s")
-        time.sleep(POLL)
-    return {"lacking": float(lacking), "lag_seconds": time.perf_counter() - began}
+    started_at = time.perf_counter()
+    target = max(get_member_status(member).header.revision for member in cluster.members)
+    missing = target - min(get_member_status(member).header.revision for member in members)
+    while min(get_member_status(member).header.revision for member in members) < target:
+        if time.perf_counter() - started_at > CATCH_UP_TIMEOUT_SECONDS:
+            raise LoadError(
+                f"a member with a slow disk lacks puts after {CATCH_UP_TIMEOUT_SECONDS:.0f} s"
+            )
+        time.sleep(POLL_INTERVAL_SECONDS)
+    return {"lacking": float(missing), "lag_seconds": time.perf_counter() - started_at}
 
 
-def of_slow_disks() -> list[Workload]:
+def list_slow_disk_workloads() -> list[Workload]:
     """The workloads of ``--slow-disk``."""
-    paces = ((1, 0, 900), (5, 0, 900), (20, 0, 200), (300, 0, 200), (1, STANDSTILL_EVERY, 200))
-    return [SlowPuts(where, *pace) for pace in paces for where in WHERE]
+    profiles = ((1, 0, 900), (5, 0, 900), (20, 0, 200), (300, 0, 200), (1, STALL_INTERVAL_MS, 200))
+    return [SlowDiskWorkload(target, *profile) for profile in profiles for target in SLOW_TARGETS]
 
 
-def slow_cluster(program: Program, root: Path, workload: Workload) -> Server:
+def create_slow_disk_cluster(
+    program: ServerProgram, root: Path, workload: Workload
+) -> ServerUnderTest:
     """What the workloads run on."""
-    return SlowCluster(program, root)
+    return SlowDiskCluster(program, root)

@@ -10,213 +10,224 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from bench import client as api
-from bench.aio import AsyncClient, Stream
-from bench.client import RpcError, prefix_end
-from bench.connection import Failure
-from bench.soak_verdict import Findings, Limits
+from bench.aio import AsyncGrpcClient, BidiStream
+from bench.client import RpcError, prefix_range_end
+from bench.connection import StreamFailure
+from bench.soak_verdict import SoakLimits, SoakStats
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import mvccpb
 
-GROUPS: Final = 16
+KEY_GROUPS: Final = 16
 VALUE_BYTES: Final = 512
-STAMP: Final = 20
+TIMESTAMP_BYTES: Final = 20
 """Bytes of a value that tell when it was sent."""
 
-MAX_OPEN: Final = 5_000
-TICK: Final = 0.005
-LOST_AFTER: Final = 10.0
+MAX_IN_FLIGHT: Final = 5_000
+TICK_SECONDS: Final = 0.005
+EVENT_TIMEOUT_SECONDS: Final = 10.0
 """Seconds after which an event that has not come is lost."""
 
-ENDING: Final = 60.0
+DRAIN_TIMEOUT_SECONDS: Final = 60.0
 """Seconds that the last replies may take."""
 
-KEPT_STATES: Final = 1_000
+MAX_TRACKED_COMPACTIONS: Final = 1_000
 
 _clock = time.perf_counter
-_padding: Final = b"." * (VALUE_BYTES - STAMP)
+_padding: Final = b"." * (VALUE_BYTES - TIMESTAMP_BYTES)
 
 
-def group_prefix(group: int) -> bytes:
+def get_group_prefix(group: int) -> bytes:
     return b"soak/%02d/" % group
 
 
-class Ledger:
+class WatchEventTracker:
     """Compares what was done in one group of keys with the events that come of it.
 
     ``due`` holds revisions whose event has not come, ``early`` events whose reply has not.
     """
 
-    def __init__(self, findings: Findings) -> None:
-        self._findings = findings
-        self._due: dict[int, float] = {}
-        self._early: dict[int, float] = {}
-        self._last = 0
+    def __init__(self, stats: SoakStats) -> None:
+        self._stats = stats
+        self._awaiting_event: dict[int, float] = {}
+        self._awaiting_response: dict[int, float] = {}
+        self._last_revision = 0
 
-    def done(self, revision: int, sent: float) -> None:
+    def record_write(self, revision: int, sent_at: float) -> None:
         """A change got ``revision``."""
-        arrived = self._early.pop(revision, None)
-        if arrived is None:
-            self._due[revision] = sent
+        arrived_at = self._awaiting_response.pop(revision, None)
+        if arrived_at is None:
+            self._awaiting_event[revision] = sent_at
         else:
-            self._findings.watch_delay.add(max(0.0, arrived - sent))
+            self._stats.watch_delay.add(max(0.0, arrived_at - sent_at))
 
-    def event(self, revision: int, now: float) -> None:
+    def record_event(self, revision: int, now: float) -> None:
         """The watch delivered the change of ``revision``."""
-        self._findings.events += 1
-        if revision <= self._last:
-            text = f"revision {revision} after {self._last}"
-            self._findings.fault("event repeated or out of order", text)
+        self._stats.events += 1
+        if revision <= self._last_revision:
+            text = f"revision {revision} after {self._last_revision}"
+            self._stats.record_violation("event repeated or out of order", text)
             return
-        self._last = revision
-        sent = self._due.pop(revision, None)
-        if sent is None:
-            self._early[revision] = now
+        self._last_revision = revision
+        sent_at = self._awaiting_event.pop(revision, None)
+        if sent_at is None:
+            self._awaiting_response[revision] = now
         else:
-            self._findings.watch_delay.add(now - sent)
+            self._stats.watch_delay.add(now - sent_at)
 
     @property
-    def waiting(self) -> int:
+    def unmatched_count(self) -> int:
         """Changes whose reply or event has not come."""
-        return len(self._due) + len(self._early)
+        return len(self._awaiting_event) + len(self._awaiting_response)
 
-    def overdue(self, now: float) -> None:
+    def report_overdue(self, now: float) -> None:
         """Report what has been missing for too long, once."""
-        for kind, held in (("event lost", self._due), ("event nobody caused", self._early)):
-            late = [rev for rev, since in held.items() if now - since > LOST_AFTER]
-            for revision in late:
-                self._findings.fault(kind, f"revision {revision}")
-                del held[revision]
+        for kind, pending in (
+            ("event lost", self._awaiting_event),
+            ("event nobody caused", self._awaiting_response),
+        ):
+            overdue = [rev for rev, since in pending.items() if now - since > EVENT_TIMEOUT_SECONDS]
+            for revision in overdue:
+                self._stats.record_violation(kind, f"revision {revision}")
+                del pending[revision]
 
 
-class Traffic:
+class KvTrafficGenerator:
     """Puts, deletes and linearizable gets at a rate, one request at a time per key."""
 
     def __init__(
         self,
-        clients: list[AsyncClient],
-        findings: Findings,
-        ledgers: list[Ledger],
+        clients: list[AsyncGrpcClient],
+        stats: SoakStats,
+        trackers: list[WatchEventTracker],
         *,
         keys: int,
         seed: int,
     ) -> None:
         self._clients = clients
-        self._findings = findings
-        self._ledgers = ledgers
+        self._stats = stats
+        self._trackers = trackers
         self._random = random.Random(seed)
         self._keys = keys
         # Per key the revision of its last put, 0 when it is deleted; absent when not known.
-        self._state: dict[int, int] = dict.fromkeys(range(keys), 0)
-        self._busy: set[int] = set()
-        self._turn = 0
+        self._mod_revisions: dict[int, int] = dict.fromkeys(range(keys), 0)
+        self._busy_keys: set[int] = set()
+        self._request_count = 0
         self._idle: asyncio.Event | None = None
-        self.interval: list[float] = []
+        self.recent_latencies: list[float] = []
 
-    async def run(self, rate: float, until: float) -> None:
-        """Send at ``rate`` requests/s until the clock says ``until``, then wait for replies."""
-        began = _clock()
-        sent = 0
-        while (now := _clock()) < until:
-            due = int((now - began) * rate)
-            self._findings.wanted += due - sent
-            for _ in range(due - sent):
-                if len(self._busy) < min(MAX_OPEN, self._keys):
-                    self._one()
-            sent = due
-            await asyncio.sleep(TICK)
-        if self._busy:
+    async def run(self, rate: float, deadline: float) -> None:
+        """Send at ``rate`` requests/s until the clock says ``deadline``, then wait for replies."""
+        started_at = _clock()
+        scheduled = 0
+        while (now := _clock()) < deadline:
+            due = int((now - started_at) * rate)
+            self._stats.scheduled += due - scheduled
+            for _ in range(due - scheduled):
+                if len(self._busy_keys) < min(MAX_IN_FLIGHT, self._keys):
+                    self._send_random_request()
+            scheduled = due
+            await asyncio.sleep(TICK_SECONDS)
+        if self._busy_keys:
             self._idle = asyncio.Event()
-            await wait_all([self._idle], ENDING)
+            await wait_for_all_events([self._idle], DRAIN_TIMEOUT_SECONDS)
 
-    def _one(self) -> None:
-        number = self._random.randrange(self._keys)
-        while number in self._busy:
-            number = (number + 1) % self._keys
-        self._busy.add(number)
-        chance = self._random.random()
-        if chance < 0.6:
-            self._put(number)
-        elif chance < 0.8:
-            self._delete(number)
+    def _send_random_request(self) -> None:
+        key_index = self._random.randrange(self._keys)
+        while key_index in self._busy_keys:
+            key_index = (key_index + 1) % self._keys
+        self._busy_keys.add(key_index)
+        roll = self._random.random()
+        if roll < 0.6:
+            self._send_put(key_index)
+        elif roll < 0.8:
+            self._send_delete(key_index)
         else:
-            self._get(number)
+            self._send_get(key_index)
 
-    def _key(self, number: int) -> bytes:
-        return b"%s%06d" % (group_prefix(number % GROUPS), number)
+    def _format_key(self, key_index: int) -> bytes:
+        return b"%s%06d" % (get_group_prefix(key_index % KEY_GROUPS), key_index)
 
-    def _send(
-        self, number: int, path: str, message: bytes, good: Callable[[bytes, float], None]
+    def _send_request(
+        self, key_index: int, path: str, message: bytes, on_success: Callable[[bytes, float], None]
     ) -> None:
-        sent = _clock()
+        sent_at = _clock()
 
-        def done(reply: bytes, failure: Failure | None) -> None:
-            self._busy.discard(number)
-            if self._idle is not None and not self._busy:
+        def on_done(payload: bytes, failure: StreamFailure | None) -> None:
+            self._busy_keys.discard(key_index)
+            if self._idle is not None and not self._busy_keys:
                 self._idle.set()
             if failure is not None:
-                self._state.pop(number, None)
-                self._findings.fault("failed request", f"{path} {failure.code} {failure.message}")
+                self._mod_revisions.pop(key_index, None)
+                self._stats.record_violation(
+                    "failed request", f"{path} {failure.code} {failure.message}"
+                )
                 return
-            took = _clock() - sent
-            self._findings.operations += 1
-            self._findings.latency.add(took)
-            self.interval.append(took)
-            good(reply, sent)
+            latency = _clock() - sent_at
+            self._stats.operations += 1
+            self._stats.latency.add(latency)
+            self.recent_latencies.append(latency)
+            on_success(payload, sent_at)
 
-        self._turn += 1
-        self._clients[self._turn % len(self._clients)].unary(path, message, done)
+        self._request_count += 1
+        self._clients[self._request_count % len(self._clients)].start_unary_call(
+            path, message, on_done
+        )
 
-    def _put(self, number: int) -> None:
-        value = (b"%.6f" % _clock()).rjust(STAMP) + _padding
-        request = pb.PutRequest(key=self._key(number), value=value)
+    def _send_put(self, key_index: int) -> None:
+        value = (b"%.6f" % _clock()).rjust(TIMESTAMP_BYTES) + _padding
+        request = pb.PutRequest(key=self._format_key(key_index), value=value)
 
-        def good(reply: bytes, sent: float) -> None:
-            revision = pb.PutResponse.FromString(reply).header.revision
-            self._state[number] = revision
-            self._ledgers[number % GROUPS].done(revision, sent)
+        def on_success(payload: bytes, sent_at: float) -> None:
+            revision = pb.PutResponse.FromString(payload).header.revision
+            self._mod_revisions[key_index] = revision
+            self._trackers[key_index % KEY_GROUPS].record_write(revision, sent_at)
 
-        self._send(number, api.PUT, request.SerializeToString(), good)
+        self._send_request(key_index, api.PUT, request.SerializeToString(), on_success)
 
-    def _delete(self, number: int) -> None:
-        request = pb.DeleteRangeRequest(key=self._key(number))
+    def _send_delete(self, key_index: int) -> None:
+        request = pb.DeleteRangeRequest(key=self._format_key(key_index))
 
-        def good(reply: bytes, sent: float) -> None:
-            answer = pb.DeleteRangeResponse.FromString(reply)
-            before = self._state.get(number)
-            if before is not None and answer.deleted != (before > 0):
-                text = f"{answer.deleted} keys deleted where revision {before} was"
-                self._findings.fault("stale read", text)
-            self._state[number] = 0
-            if answer.deleted:
-                self._ledgers[number % GROUPS].done(answer.header.revision, sent)
+        def on_success(payload: bytes, sent_at: float) -> None:
+            response = pb.DeleteRangeResponse.FromString(payload)
+            before = self._mod_revisions.get(key_index)
+            if before is not None and response.deleted != (before > 0):
+                text = f"{response.deleted} keys deleted where revision {before} was"
+                self._stats.record_violation("stale read", text)
+            self._mod_revisions[key_index] = 0
+            if response.deleted:
+                self._trackers[key_index % KEY_GROUPS].record_write(
+                    response.header.revision, sent_at
+                )
 
-        self._send(number, "/etcdserverpb.KV/DeleteRange", request.SerializeToString(), good)
+        self._send_request(
+            key_index, "/etcdserverpb.KV/DeleteRange", request.SerializeToString(), on_success
+        )
 
-    def _get(self, number: int) -> None:
-        request = pb.RangeRequest(key=self._key(number))
+    def _send_get(self, key_index: int) -> None:
+        request = pb.RangeRequest(key=self._format_key(key_index))
 
-        def good(reply: bytes, sent: float) -> None:
-            answer = pb.RangeResponse.FromString(reply)
-            found = answer.kvs[0].mod_revision if answer.kvs else 0
-            expected = self._state.setdefault(number, found)
-            self._findings.reads += 1
-            if found != expected:
-                text = f"revision {found} read, {expected} was the last"
-                self._findings.fault("stale read", text)
+        def on_success(payload: bytes, sent_at: float) -> None:
+            response = pb.RangeResponse.FromString(payload)
+            actual = response.kvs[0].mod_revision if response.kvs else 0
+            expected = self._mod_revisions.setdefault(key_index, actual)
+            self._stats.reads += 1
+            if actual != expected:
+                text = f"revision {actual} read, {expected} was the last"
+                self._stats.record_violation("stale read", text)
 
-        self._send(number, api.RANGE, request.SerializeToString(), good)
+        self._send_request(key_index, api.RANGE, request.SerializeToString(), on_success)
 
 
-class Watcher:
+class PrefixWatcher:
     """Watches a range on a stream of its own; every event goes to ``on_event``.
 
-    ``first`` is set by the first event and, as all others, when the server ends the watch, for
-    instance because the start has been compacted; ``compacted`` then has the revision.
+    ``first_event`` is set by the first event and, as all others, when the server ends the watch, for
+    instance because the start has been compacted; ``compact_revision`` then has the revision.
     """
 
     def __init__(
         self,
-        client: AsyncClient,
+        client: AsyncGrpcClient,
         prefix: bytes,
         on_event: Callable[[mvccpb.Event, float], None],
         *,
@@ -224,32 +235,32 @@ class Watcher:
     ) -> None:
         self._on_event = on_event
         self.created = asyncio.Event()
-        self.first = asyncio.Event()
-        self.cancelled = asyncio.Event()
-        self.compacted = 0
+        self.first_event = asyncio.Event()
+        self.canceled = asyncio.Event()
+        self.compact_revision = 0
         self._id = 0
-        self._stream = Stream(client, api.WATCH, self._message)
+        self._stream = BidiStream(client, api.WATCH, self._on_message)
         create = pb.WatchCreateRequest(
-            key=prefix, range_end=prefix_end(prefix), start_revision=start
+            key=prefix, range_end=prefix_range_end(prefix), start_revision=start
         )
         self._stream.write(pb.WatchRequest(create_request=create))
 
-    def _message(self, message: bytes) -> None:
+    def _on_message(self, message: bytes) -> None:
         now = _clock()
         response = pb.WatchResponse.FromString(message)
         if response.created:
             self._id = response.watch_id
             self.created.set()
         for event in response.events:
-            self.first.set()
+            self.first_event.set()
             self._on_event(event, now)
         if response.canceled:
-            self.compacted = response.compact_revision
-            for signal in (self.created, self.first, self.cancelled):
+            self.compact_revision = response.compact_revision
+            for signal in (self.created, self.first_event, self.canceled):
                 signal.set()
 
     def cancel(self) -> None:
-        """Ask the server to end the watch; ``cancelled`` is set when it says it has."""
+        """Ask the server to end the watch; ``canceled`` is set when it says it has."""
         cancel = pb.WatchCancelRequest(watch_id=self._id)
         self._stream.write(pb.WatchRequest(cancel_request=cancel))
 
@@ -258,17 +269,19 @@ class Watcher:
         self._stream.cancel()
 
 
-async def wait_all(events: Iterable[asyncio.Event], limit: float = 30.0) -> None:
-    """Wait for all events; raises TimeoutError after ``limit`` seconds."""
-    async with asyncio.timeout(limit):
+async def wait_for_all_events(events: Iterable[asyncio.Event], limit_seconds: float = 30.0) -> None:
+    """Wait for all events; raises TimeoutError after ``limit_seconds`` seconds."""
+    async with asyncio.timeout(limit_seconds):
         for event in events:
             await event.wait()
 
 
-async def catch_up(client: AsyncClient, findings: Findings, group: int, back: int) -> None:
-    """A new watch from ``back`` revisions ago must bring them in order, then end when asked."""
+async def check_watch_catch_up(
+    client: AsyncGrpcClient, stats: SoakStats, group: int, revisions_back: int
+) -> None:
+    """A new watch from ``revisions_back`` revisions ago must bring them in order, then end when asked."""
     status = await client.call(api.STATUS, pb.StatusRequest(), pb.StatusResponse)
-    start = max(1, status.header.revision - back)
+    start = max(1, status.header.revision - revisions_back)
     last = start - 1
 
     def on_event(event: mvccpb.Event, now: float) -> None:
@@ -276,31 +289,33 @@ async def catch_up(client: AsyncClient, findings: Findings, group: int, back: in
         revision = event.kv.mod_revision
         if revision <= last:
             text = f"revision {revision} after {last} on catching up"
-            findings.fault("event repeated or out of order", text)
+            stats.record_violation("event repeated or out of order", text)
         last = revision
 
-    watcher = Watcher(client, group_prefix(group), on_event, start=start)
-    await wait_all([watcher.created, watcher.first])
+    watcher = PrefixWatcher(client, get_group_prefix(group), on_event, start=start)
+    await wait_for_all_events([watcher.created, watcher.first_event])
     watcher.cancel()
-    await wait_all([watcher.cancelled])
+    await wait_for_all_events([watcher.canceled])
     watcher.close()
-    findings.catch_ups += 1
+    stats.catch_ups += 1
 
 
-class Leases:
+class LeaseLifecycleTester:
     """Lease lives: granted with a key each, some kept alive for a while, some revoked, the others
     left to expire, whose keys must then be deleted neither early nor late."""
 
     PREFIX: Final = b"lease/"
 
-    def __init__(self, client: AsyncClient, findings: Findings, limits: Limits) -> None:
+    def __init__(self, client: AsyncGrpcClient, stats: SoakStats, limits: SoakLimits) -> None:
         self._client = client
-        self._findings = findings
+        self._stats = stats
         self._limits = limits
         self._deleted: dict[bytes, asyncio.Future[float]] = {}
-        self._renewed: dict[int, deque[asyncio.Future[int]]] = {}
-        self._renewals = Stream(client, api.LEASE_KEEPALIVE, self._answered)
-        self._number = 0
+        self._pending_renewals: dict[int, deque[asyncio.Future[int]]] = {}
+        self._keepalive_stream = BidiStream(
+            client, api.LEASE_KEEPALIVE, self._on_keepalive_response
+        )
+        self._lease_count = 0
 
     def on_event(self, event: mvccpb.Event, now: float) -> None:
         """Takes the events of the watch on PREFIX."""
@@ -308,63 +323,65 @@ class Leases:
         if event.type == mvccpb.Event.DELETE and waiting is not None and not waiting.done():
             waiting.set_result(now)
 
-    async def one(self, seconds: int, renewals: int, *, revoke: bool) -> None:
+    async def run_lease_lifecycle(self, ttl: int, renewals: int, *, revoke: bool) -> None:
         """One lease from grant to end."""
-        request = pb.LeaseGrantRequest(TTL=seconds)
-        sent = _clock()
+        request = pb.LeaseGrantRequest(TTL=ttl)
+        sent_at = _clock()
         lease = await self._client.call(api.LEASE_GRANT, request, pb.LeaseGrantResponse)
-        self._number += 1
-        key = b"%s%d" % (self.PREFIX, self._number)
-        gone = self._deleted[key] = asyncio.get_running_loop().create_future()
+        self._lease_count += 1
+        key = b"%s%d" % (self.PREFIX, self._lease_count)
+        deleted = self._deleted[key] = asyncio.get_running_loop().create_future()
         try:
             put = pb.PutRequest(key=key, value=b"leased", lease=lease.ID)
             await self._client.call(api.PUT, put, pb.PutResponse)
-            answered = _clock()
+            acked_at = _clock()
             for _ in range(renewals):
                 await asyncio.sleep(lease.TTL / 3)
-                asked = _clock()
-                remaining = await self._renew(lease.ID)
+                requested_at = _clock()
+                remaining = await self._renew_lease(lease.ID)
                 if remaining <= 0:
                     # Fair when we or the server were held up for longer than the lease lives.
-                    self._judge_expiry(lease.ID, lease.TTL, sent, _clock())
+                    self._check_early_expiry(lease.ID, lease.TTL, sent_at, _clock())
                     break
-                sent, answered = asked, _clock()
-                self._findings.kept_alive += 1
-            await self._end(lease.ID, lease.TTL, (sent, answered), gone, revoke=revoke)
+                sent_at, acked_at = requested_at, _clock()
+                self._stats.kept_alive += 1
+            await self._revoke_or_await_expiry(
+                lease.ID, lease.TTL, (sent_at, acked_at), deleted, revoke=revoke
+            )
         finally:
             del self._deleted[key]
 
-    async def _renew(self, lease: int) -> int:
+    async def _renew_lease(self, lease: int) -> int:
         """Returns the lease's new time to live, 0 when it is gone."""
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._renewed.setdefault(lease, deque()).append(future)
-        self._renewals.write(pb.LeaseKeepAliveRequest(ID=lease))
+        self._pending_renewals.setdefault(lease, deque()).append(future)
+        self._keepalive_stream.write(pb.LeaseKeepAliveRequest(ID=lease))
         async with asyncio.timeout(30):
             return await future
 
-    def _judge_expiry(self, lease: int, seconds: int, sent: float, when: float) -> None:
+    def _check_early_expiry(self, lease: int, ttl: int, sent_at: float, expired_at: float) -> None:
         """A lease may not be gone before its time, counted from the last renewal's sending."""
-        early = sent + seconds - when
-        if early > self._limits.early:
-            text = f"lease {lease:x} of {seconds} s {early * 1e3:.0f} ms early"
-            self._findings.fault("lease expired early", text)
+        early = sent_at + ttl - expired_at
+        if early > self._limits.early_expiry:
+            text = f"lease {lease:x} of {ttl} s {early * 1e3:.0f} ms early"
+            self._stats.record_violation("lease expired early", text)
 
-    def _answered(self, message: bytes) -> None:
-        reply = pb.LeaseKeepAliveResponse.FromString(message)
-        waiting = self._renewed.get(reply.ID)
+    def _on_keepalive_response(self, message: bytes) -> None:
+        response = pb.LeaseKeepAliveResponse.FromString(message)
+        waiting = self._pending_renewals.get(response.ID)
         if waiting:
             future = waiting.popleft()
             if not waiting:
-                del self._renewed[reply.ID]
+                del self._pending_renewals[response.ID]
             if not future.done():
-                future.set_result(reply.TTL)
+                future.set_result(response.TTL)
 
-    async def _end(
+    async def _revoke_or_await_expiry(
         self,
         lease: int,
-        seconds: int,
+        ttl: int,
         renewed: tuple[float, float],
-        gone: asyncio.Future[float],
+        deleted: asyncio.Future[float],
         *,
         revoke: bool,
     ) -> None:
@@ -372,51 +389,51 @@ class Leases:
         if revoke:
             request = pb.LeaseRevokeRequest(ID=lease)
             await self._client.call(api.LEASE_REVOKE, request, pb.LeaseRevokeResponse)
-            self._findings.revoked += 1
-        sent, answered = renewed
+            self._stats.revoked += 1
+        sent_at, acked_at = renewed
         try:
-            async with asyncio.timeout(seconds + self._limits.expiry_worst + 10):
-                when = await gone
+            async with asyncio.timeout(ttl + self._limits.expiry_worst + 10):
+                expired_at = await deleted
         except TimeoutError:
-            self._findings.fault("lease not expired", f"lease {lease:x} of {seconds} s")
+            self._stats.record_violation("lease not expired", f"lease {lease:x} of {ttl} s")
             return
         if revoke:
             return
-        self._findings.expired += 1
-        self._judge_expiry(lease, seconds, sent, when)
-        self._findings.expiry_delay.add(max(0.0, when - answered - seconds))
+        self._stats.expired += 1
+        self._check_early_expiry(lease, ttl, sent_at, expired_at)
+        self._stats.expiry_delay.add(max(0.0, expired_at - acked_at - ttl))
 
 
-class Maintenance:
+class MaintenanceRunner:
     """Compactions and defragmentations, and a look at what the server compacted by itself."""
 
-    def __init__(self, client: AsyncClient, findings: Findings) -> None:
+    def __init__(self, client: AsyncGrpcClient, stats: SoakStats) -> None:
         self._client = client
-        self._findings = findings
-        self._by_hand: deque[int] = deque(maxlen=KEPT_STATES)
+        self._stats = stats
+        self._manual_revisions: deque[int] = deque(maxlen=MAX_TRACKED_COMPACTIONS)
         self._compacted = 0
 
-    async def look(self) -> int:
+    async def poll_compact_revision(self) -> int:
         """The compacted revision: a watch from revision 1 is refused with it."""
-        watcher = Watcher(self._client, b"soak/", lambda event, now: None, start=1)
-        await wait_all([watcher.first])
-        compacted = watcher.compacted
+        watcher = PrefixWatcher(self._client, b"soak/", lambda event, now: None, start=1)
+        await wait_for_all_events([watcher.first_event])
+        compacted = watcher.compact_revision
         watcher.close()
         if compacted > self._compacted:
             self._compacted = compacted
-            if compacted not in self._by_hand:
-                self._findings.auto_compactions += 1
+            if compacted not in self._manual_revisions:
+                self._stats.auto_compactions += 1
         return compacted
 
     async def compact(self) -> None:
         """Compact a tenth of the history, so that the server's own turn has work left."""
-        compacted = await self.look()
+        compacted = await self.poll_compact_revision()
         status = await self._client.call(api.STATUS, pb.StatusRequest(), pb.StatusResponse)
         target = compacted + (status.header.revision - compacted) // 10
         if target <= compacted:
             return
         request = pb.CompactionRequest(revision=target, physical=True)
-        self._by_hand.append(target)
+        self._manual_revisions.append(target)
         try:
             await self._client.call(api.COMPACT, request, pb.CompactionResponse)
         except RpcError as error:
@@ -424,9 +441,9 @@ class Maintenance:
             if "compacted" not in error.message:
                 raise
             return
-        self._findings.manual_compactions += 1
+        self._stats.manual_compactions += 1
 
     async def defragment(self) -> None:
         request = pb.DefragmentRequest()
-        await self._client.call(api.DEFRAGMENT, request, pb.DefragmentResponse, limit=120)
-        self._findings.defragmentations += 1
+        await self._client.call(api.DEFRAGMENT, request, pb.DefragmentResponse, limit_seconds=120)
+        self._stats.defragmentations += 1

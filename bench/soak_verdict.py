@@ -6,15 +6,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from bench.stats import Histogram, slope
+from bench.stats import Histogram, theil_sen_slope
 
-KEPT_VIOLATIONS: Final = 10
+MAX_VIOLATION_EXAMPLES: Final = 10
 
 MIB: Final = 2**20
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class SoakLimits:
     """The stated bounds. Seconds, MiB and shares."""
 
     latency_p99: float = 0.1
@@ -22,7 +22,7 @@ class Limits:
     watch_p99: float = 0.2
     watch_worst: float = 3.0
     expiry_worst: float = 3.0
-    early: float = 0.05
+    early_expiry: float = 0.05
     growth_share: float = 0.05
     growth_mib: float = 8.0
     wal_mib: float = 5 * 64.0
@@ -32,7 +32,7 @@ class Limits:
 
 
 @dataclass(frozen=True, slots=True)
-class Point:
+class ResourceSample:
     """The server as seen at one moment: MiB, counts, and seconds since the start."""
 
     at: float
@@ -46,11 +46,11 @@ class Point:
 
 
 @dataclass(slots=True)
-class Findings:
+class SoakStats:
     """Everything that was counted."""
 
     seconds: float = 0.0
-    wanted: int = 0
+    scheduled: int = 0
     operations: int = 0
     reads: int = 0
     events: int = 0
@@ -65,19 +65,19 @@ class Findings:
     watch_delay: Histogram = field(default_factory=Histogram)
     expiry_delay: Histogram = field(default_factory=Histogram)
     earliest_expiry: float = 0.0
-    points: list[Point] = field(default_factory=list)
-    faults: dict[str, int] = field(default_factory=dict)
+    samples: list[ResourceSample] = field(default_factory=list)
+    violations: dict[str, int] = field(default_factory=dict)
     examples: list[str] = field(default_factory=list)
 
-    def fault(self, kind: str, example: str) -> None:
+    def record_violation(self, kind: str, example: str) -> None:
         """Count something that must never happen; the first few are told in words."""
-        self.faults[kind] = self.faults.get(kind, 0) + 1
-        if len(self.examples) < KEPT_VIOLATIONS:
+        self.violations[kind] = self.violations.get(kind, 0) + 1
+        if len(self.examples) < MAX_VIOLATION_EXAMPLES:
             self.examples.append(f"{kind}: {example}")
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class CheckResult:
     """One line of the verdict."""
 
     name: str
@@ -86,7 +86,7 @@ class Rule:
     passed: bool
 
 
-FAULTS: Final = (
+VIOLATION_KINDS: Final = (
     "failed request",
     "stale read",
     "event lost",
@@ -98,106 +98,119 @@ FAULTS: Final = (
 )
 
 
-def verdict(findings: Findings, limits: Limits, *, long_run: bool) -> list[Rule]:
+def run_soak_checks(stats: SoakStats, limits: SoakLimits, *, long_run: bool) -> list[CheckResult]:
     """All rules; only a ``long_run`` must have seen maintenance and have levelled off."""
-    rules = [_none(kind, findings.faults.get(kind, 0)) for kind in FAULTS]
-    rules += [_none(kind, count) for kind, count in findings.faults.items() if kind not in FAULTS]
-    rules += _timely(findings, limits)
-    rules += _busy(findings, limits)
+    checks = [_check_zero(kind, stats.violations.get(kind, 0)) for kind in VIOLATION_KINDS]
+    checks += [
+        _check_zero(kind, count)
+        for kind, count in stats.violations.items()
+        if kind not in VIOLATION_KINDS
+    ]
+    checks += _check_latencies(stats, limits)
+    checks += _check_minimum_activity(stats, limits)
     if long_run:
-        rules += _maintained(findings) + level(findings.points, limits)
-    return rules
+        checks += _check_maintenance_ran(stats) + check_resource_growth(stats.samples, limits)
+    return checks
 
 
-def _none(kind: str, count: int) -> Rule:
-    return Rule(kind, str(count), "0", count == 0)
+def _check_zero(kind: str, count: int) -> CheckResult:
+    return CheckResult(kind, str(count), "0", count == 0)
 
 
-def _at_most(name: str, value: float, bound: float, unit: str, factor: float = 1.0) -> Rule:
-    shown, limit = value * factor, bound * factor
-    return Rule(name, f"{shown:,.1f} {unit}", f"<= {limit:,.1f} {unit}", value <= bound)
+def _check_at_most(
+    name: str, value: float, bound: float, unit: str, factor: float = 1.0
+) -> CheckResult:
+    scaled, limit = value * factor, bound * factor
+    return CheckResult(name, f"{scaled:,.1f} {unit}", f"<= {limit:,.1f} {unit}", value <= bound)
 
 
-def _at_least(name: str, value: float, bound: float) -> Rule:
-    return Rule(name, f"{value:,.0f}", f">= {bound:,.0f}", value >= bound)
+def _check_at_least(name: str, value: float, bound: float) -> CheckResult:
+    return CheckResult(name, f"{value:,.0f}", f">= {bound:,.0f}", value >= bound)
 
 
-def _timely(findings: Findings, limits: Limits) -> list[Rule]:
-    latency, watch, expiry = findings.latency, findings.watch_delay, findings.expiry_delay
+def _check_latencies(stats: SoakStats, limits: SoakLimits) -> list[CheckResult]:
+    latency, watch, expiry = stats.latency, stats.watch_delay, stats.expiry_delay
     return [
-        _at_most("request p99", latency.percentile(99), limits.latency_p99, "ms", 1e3),
-        _at_most("request worst", latency.largest, limits.latency_worst, "ms", 1e3),
-        _at_most("watch delay p99", watch.percentile(99), limits.watch_p99, "ms", 1e3),
-        _at_most("watch delay worst", watch.largest, limits.watch_worst, "ms", 1e3),
-        _at_most("lease expiry worst delay", expiry.largest, limits.expiry_worst, "ms", 1e3),
+        _check_at_most("request p99", latency.percentile(99), limits.latency_p99, "ms", 1e3),
+        _check_at_most("request worst", latency.largest, limits.latency_worst, "ms", 1e3),
+        _check_at_most("watch delay p99", watch.percentile(99), limits.watch_p99, "ms", 1e3),
+        _check_at_most("watch delay worst", watch.largest, limits.watch_worst, "ms", 1e3),
+        _check_at_most("lease expiry worst delay", expiry.largest, limits.expiry_worst, "ms", 1e3),
     ]
 
 
-def _busy(findings: Findings, limits: Limits) -> list[Rule]:
+def _check_minimum_activity(stats: SoakStats, limits: SoakLimits) -> list[CheckResult]:
     return [
-        _at_least("operations", findings.operations, findings.wanted * limits.rate_share),
-        _at_least("events", findings.events, 1),
-        _at_least("watches that caught up", findings.catch_ups, 1),
-        _at_least("leases expired", findings.expired, 1),
+        _check_at_least("operations", stats.operations, stats.scheduled * limits.rate_share),
+        _check_at_least("events", stats.events, 1),
+        _check_at_least("watches that caught up", stats.catch_ups, 1),
+        _check_at_least("leases expired", stats.expired, 1),
     ]
 
 
-def _maintained(findings: Findings) -> list[Rule]:
+def _check_maintenance_ran(stats: SoakStats) -> list[CheckResult]:
     return [
-        _at_least("leases kept alive", findings.kept_alive, 1),
-        _at_least("leases revoked", findings.revoked, 1),
-        _at_least("compactions by hand", findings.manual_compactions, 1),
-        _at_least("compactions by themselves", findings.auto_compactions, 1),
-        _at_least("defragmentations", findings.defragmentations, 1),
+        _check_at_least("leases kept alive", stats.kept_alive, 1),
+        _check_at_least("leases revoked", stats.revoked, 1),
+        _check_at_least("compactions by hand", stats.manual_compactions, 1),
+        _check_at_least("compactions by themselves", stats.auto_compactions, 1),
+        _check_at_least("defragmentations", stats.defragmentations, 1),
     ]
 
 
-def level(points: Sequence[Point], limits: Limits) -> list[Rule]:
+def check_resource_growth(
+    samples: Sequence[ResourceSample], limits: SoakLimits
+) -> list[CheckResult]:
     """Memory, files and handles must not grow over the later half of the run."""
-    later = points[len(points) // 2 :]
-    if len(later) < 3:
-        return [Rule("samples", str(len(points)), ">= 5", False)]
-    sizes: list[tuple[str, Callable[[Point], float]]] = [
-        ("resident memory", lambda point: point.resident),
-        ("anonymous memory", lambda point: point.anonymous),
-        ("database file", lambda point: point.database),
+    second_half = samples[len(samples) // 2 :]
+    if len(second_half) < 3:
+        return [CheckResult("samples", str(len(samples)), ">= 5", False)]
+    sizes: list[tuple[str, Callable[[ResourceSample], float]]] = [
+        ("resident memory", lambda sample: sample.resident),
+        ("anonymous memory", lambda sample: sample.anonymous),
+        ("database file", lambda sample: sample.database),
     ]
-    rules = [_levels_off(name, later, of, limits) for name, of in sizes]
-    rules.append(_at_most("log files", max(p.wal for p in points), limits.wal_mib, "MiB"))
-    snapshots = max(point.snapshots for point in later)
-    rules.append(_at_most("raft snapshot files", snapshots, limits.snapshots, ""))
-    handles: list[tuple[str, Callable[[Point], float]]] = [
-        ("descriptors", lambda point: point.descriptors),
-        ("threads", lambda point: point.threads),
+    checks = [_check_size_growth(name, second_half, get_value, limits) for name, get_value in sizes]
+    checks.append(_check_at_most("log files", max(p.wal for p in samples), limits.wal_mib, "MiB"))
+    snapshots = max(sample.snapshots for sample in second_half)
+    checks.append(_check_at_most("raft snapshot files", snapshots, limits.snapshots, ""))
+    handles: list[tuple[str, Callable[[ResourceSample], float]]] = [
+        ("descriptors", lambda sample: sample.descriptors),
+        ("threads", lambda sample: sample.threads),
     ]
-    for name, of in handles:
-        grown = growth(later, of)
-        rules.append(_at_most(f"{name}, growth", grown, float(limits.handles), ""))
-    return rules
+    for name, get_value in handles:
+        growth = estimate_growth(second_half, get_value)
+        checks.append(_check_at_most(f"{name}, growth", growth, float(limits.handles), ""))
+    return checks
 
 
-def growth(points: Sequence[Point], of: Callable[[Point], float]) -> float:
+def estimate_growth(
+    samples: Sequence[ResourceSample], get_value: Callable[[ResourceSample], float]
+) -> float:
     """The trend of a value times the time the points span."""
-    trend = slope([(point.at, of(point)) for point in points])
-    return trend * (points[-1].at - points[0].at)
+    trend = theil_sen_slope([(sample.at, get_value(sample)) for sample in samples])
+    return trend * (samples[-1].at - samples[0].at)
 
 
-def _levels_off(
-    name: str, points: Sequence[Point], of: Callable[[Point], float], limits: Limits
-) -> Rule:
+def _check_size_growth(
+    name: str,
+    samples: Sequence[ResourceSample],
+    get_value: Callable[[ResourceSample], float],
+    limits: SoakLimits,
+) -> CheckResult:
     """Growth up to a share of the level, or a few MiB, is not told from noise."""
-    highest = max(of(point) for point in points)
+    highest = max(get_value(sample) for sample in samples)
     bound = max(limits.growth_mib, limits.growth_share * highest)
-    rule = _at_most(f"{name}, growth", growth(points, of), bound, "MiB")
-    return Rule(rule.name, f"{rule.value} at {highest:,.1f}", rule.bound, rule.passed)
+    check = _check_at_most(f"{name}, growth", estimate_growth(samples, get_value), bound, "MiB")
+    return CheckResult(check.name, f"{check.value} at {highest:,.1f}", check.bound, check.passed)
 
 
-def table(rules: Sequence[Rule]) -> str:
+def format_check_results(checks: Sequence[CheckResult]) -> str:
     """The verdict as text."""
     columns = ("name", "value")
-    widths = [max(len(getattr(rule, column)) for rule in rules) for column in columns]
+    widths = [max(len(getattr(check, column)) for check in checks) for column in columns]
     return "\n".join(
-        f"  {'ok  ' if rule.passed else 'FAIL'}  {rule.name.ljust(widths[0])}  "
-        f"{rule.value.rjust(widths[1])}  {rule.bound}"
-        for rule in rules
+        f"  {'ok  ' if check.passed else 'FAIL'}  {check.name.ljust(widths[0])}  "
+        f"{check.value.rjust(widths[1])}  {check.bound}"
+        for check in checks
     )

@@ -9,19 +9,19 @@ from statistics import median
 
 
 @dataclass(frozen=True, slots=True)
-class Summary:
+class MetricSummary:
     """Smallest, middle and largest of a metric's values over the rounds."""
 
     low: float
-    middle: float
+    median: float
     high: float
 
 
-def summarize(values: Sequence[float]) -> Summary:
+def summarize(values: Sequence[float]) -> MetricSummary:
     """The summary of at least one value."""
     if not values:
         raise ValueError("nothing to summarize")
-    return Summary(min(values), median(values), max(values))
+    return MetricSummary(min(values), median(values), max(values))
 
 
 def percentile(ordered: Sequence[float], percent: float) -> float:
@@ -38,7 +38,7 @@ def ratio(value: float, base: float) -> float:
     return value / base if base else math.nan
 
 
-def slope(points: Sequence[tuple[float, float]]) -> float:
+def theil_sen_slope(points: Sequence[tuple[float, float]]) -> float:
     """The median of the slopes between all pairs of (x, y) points (Theil-Sen).
 
     Unlike least squares it is not moved by a few outliers, such as one garbage collection. Zero
@@ -58,7 +58,7 @@ class Histogram:
 
     __slots__ = ("_buckets", "count", "largest")
 
-    _WIDTH = math.log(1.02)
+    _LOG_BUCKET_WIDTH = math.log(1.02)
 
     def __init__(self) -> None:
         self._buckets: dict[int, int] = {}
@@ -67,16 +67,16 @@ class Histogram:
 
     def add(self, value: float) -> None:
         """Count a value; those below a nanosecond count as one."""
-        bucket = math.ceil(math.log(max(value, 1e-9)) / self._WIDTH)
+        bucket = math.ceil(math.log(max(value, 1e-9)) / self._LOG_BUCKET_WIDTH)
         self._buckets[bucket] = self._buckets.get(bucket, 0) + 1
         self.count += 1
         self.largest = max(self.largest, value)
 
     def percentile(self, percent: float) -> float:
         """As the function ``percentile``, up to 2 % more; zero when there are no values."""
-        needed = max(1, math.ceil(self.count * percent / 100))
+        remaining = max(1, math.ceil(self.count * percent / 100))
         for bucket in sorted(self._buckets):
-            needed -= self._buckets[bucket]
-            if needed <= 0:
-                return min(math.exp(bucket * self._WIDTH), self.largest)
+            remaining -= self._buckets[bucket]
+            if remaining <= 0:
+                return min(math.exp(bucket * self._LOG_BUCKET_WIDTH), self.largest)
         return 0.0

@@ -8,85 +8,91 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from bench import client
-from bench.connection import Body
+from bench.connection import ResponseBody
 from bench.frames import (
-    HeaderBlocks,
-    data_frames,
-    envelope,
-    request_headers,
-    request_parts,
-    split_messages,
-    stateless_block,
+    EncodedHeaders,
+    add_grpc_prefix,
+    build_request_headers,
+    build_request_template,
+    encode_data_frames,
+    encode_stateless_headers,
+    split_grpc_messages,
 )
-from bench.load import Load, Record, quiet
-from bench.sources import DIGITS, SLOT, VALUE, Make, check_put
-from bench.wire import LoadError, Loop, Patience, Wire, describe
+from bench.load import LoadSession, RequestTimings, gc_disabled
+from bench.sources import KEY_DIGITS, PLACEHOLDER, VALUE, RequestEncoder, check_put_response
+from bench.wire import Channel, EpollLoop, LoadError, ResponseWatchdog, format_failures
 from kvorum.common.pb import etcdserverpb as pb
 
-MARK: Final = b"\xf0event\xf1"
-_EVENT: Final = re.compile(re.escape(MARK) + rb"(\d{%d})" % DIGITS)
-_CARRY: Final = len(MARK) + DIGITS - 1
+EVENT_MARKER: Final = b"\xf0event\xf1"
+_EVENT_PATTERN: Final = re.compile(re.escape(EVENT_MARKER) + rb"(\d{%d})" % KEY_DIGITS)
+_CARRY_BYTES: Final = len(EVENT_MARKER) + KEY_DIGITS - 1
 
 _clock = time.perf_counter
 
 
-class MarkedPuts:
+class TaggedPutSource:
     """Puts whose values carry a mark and their number, by which their events are known again."""
 
     def __init__(self, keys: Sequence[bytes]) -> None:
         self._keys = keys
         self.issued = 0
-        value = MARK + SLOT + VALUE[: 256 - len(MARK) - DIGITS]
-        self._head, self._tail = self._encode(keys[0], value).split(SLOT)
+        value = EVENT_MARKER + PLACEHOLDER + VALUE[: 256 - len(EVENT_MARKER) - KEY_DIGITS]
+        self._prefix, self._suffix = self._encode_put(keys[0], value).split(PLACEHOLDER)
         self._value = value
-        self.size = len(self._head) + DIGITS + len(self._tail) + 5
-        self.least = 5
+        self.max_request_size = len(self._prefix) + KEY_DIGITS + len(self._suffix) + 5
+        self.min_response_size = 5
 
     @staticmethod
-    def _encode(key: bytes, value: bytes) -> bytes:
+    def _encode_put(key: bytes, value: bytes) -> bytes:
         return bytes(pb.PutRequest(key=key, value=value).SerializeToString())
 
-    def primes(self) -> Sequence[tuple[str, bytes]]:
-        return [(client.PUT, self._encode(b"prime", b""))]
+    def get_priming_requests(self) -> Sequence[tuple[str, bytes]]:
+        return [(client.PUT, self._encode_put(b"prime", b""))]
 
-    def attach(self, wire: int, blocks: HeaderBlocks, first: int) -> Make:
-        one, two, three = request_parts(blocks.steady[client.PUT], self.size - 5)
-        heads = [self._encode(key, self._value).split(SLOT)[0] for key in self._keys]
-        tail = self._tail
-        count = len(heads)
+    def create_encoder(
+        self, channel_index: int, blocks: EncodedHeaders, first_stream: int
+    ) -> RequestEncoder:
+        lead, middle, body = build_request_template(
+            blocks.subsequent[client.PUT], self.max_request_size - 5
+        )
+        prefixes = [self._encode_put(key, self._value).split(PLACEHOLDER)[0] for key in self._keys]
+        suffix = self._suffix
+        count = len(prefixes)
 
-        def make(stream: int) -> bytes:
-            number = stream.to_bytes(4, "big")
+        def encode_request(stream: int) -> bytes:
+            stream_id = stream.to_bytes(4, "big")
             issued = self.issued
             self.issued = issued + 1
-            head = heads[issued % count]
-            return b"".join((one, number, two, number, three, head, b"%012d" % issued, tail))
+            prefix = prefixes[issued % count]
+            return b"".join(
+                (lead, stream_id, middle, stream_id, body, prefix, b"%012d" % issued, suffix)
+            )
 
-        return make
+        return encode_request
 
-    def check(self, stream: int, message: bytes) -> None:
-        check_put(message)
+    def check_response(self, stream: int, message: bytes) -> None:
+        check_put_response(message)
 
 
-class _Events:
+class _WatchEventScanner:
     """Finds marked events in what a watch stream receives."""
 
-    __slots__ = ("_carry", "_found")
+    __slots__ = ("_carry", "_on_events")
 
-    def __init__(self, found: Callable[[list[bytes]], None]) -> None:
-        self._found = found
+    def __init__(self, on_events: Callable[[list[bytes]], None]) -> None:
+        self._on_events = on_events
         self._carry = b""
 
-    def data(self, payload: bytes) -> None:
+    def on_data(self, payload: bytes) -> None:
         # A match cannot lie in the carried bytes as a whole, so none is counted twice.
         chunk = self._carry + payload
-        self._carry = chunk[-_CARRY:]
-        numbers = _EVENT.findall(chunk)
+        self._carry = chunk[-_CARRY_BYTES:]
+        numbers = _EVENT_PATTERN.findall(chunk)
         if numbers:
-            self._found(numbers)
+            self._on_events(numbers)
 
 
-class FanOut:
+class WatchFanOutLoad:
     """Every put of one of ``keys`` goes to ``watchers`` watchers of that key.
 
     At most ``window`` puts are out whose events have not all come. Latency is from the sending of
@@ -96,222 +102,230 @@ class FanOut:
     def __init__(
         self, port: int, keys: Sequence[bytes], *, watchers: int, window: int, indexed: bool
     ) -> None:
-        self.loop = Loop()
+        self.loop = EpollLoop()
         self._port = port
         self._watchers = watchers
         self._window = window
-        self._events = 0
-        self._sent: dict[bytes, float] = {}
+        self._event_count = 0
+        self._send_times: dict[bytes, float] = {}
         self._latencies: list[float] = []
-        self._watching: dict[int, Wire] = {}
-        self._source = MarkedPuts(keys)
-        self._load = Load(self.loop, [port], 10, self._source, indexed)
-        self._lanes = list(self._load.lanes.values())
-        self._next = 0
-        self._watch([key for key in keys for _ in range(watchers)])
+        self._watch_channels: dict[int, Channel] = {}
+        self._source = TaggedPutSource(keys)
+        self._load = LoadSession(self.loop, [port], 10, self._source, indexed)
+        self._senders = list(self._load.senders.values())
+        self._next_sender = 0
+        self._create_watches([key for key in keys for _ in range(watchers)])
 
     def close(self) -> None:
         self.loop.close()
 
-    def _watch(self, keys: Sequence[bytes], wires: int = 4, streams: int = 4) -> None:
-        """Create the watches, spread over ``wires`` connections with ``streams`` streams each."""
-        for number in range(wires):
-            wire = Wire(self._port)
-            self.loop.add([wire])
-            self._watching[wire.fd] = wire
+    def _create_watches(
+        self, keys: Sequence[bytes], connections: int = 4, streams: int = 4
+    ) -> None:
+        """Create the watches, spread over ``connections`` connections with ``streams`` streams each."""
+        for number in range(connections):
+            channel = Channel(self._port)
+            self.loop.add([channel])
+            self._watch_channels[channel.fd] = channel
             for stream in range(streams):
-                share = keys[number * streams + stream :: wires * streams]
-                if share:
-                    self._create(wire, share)
+                stream_keys = keys[number * streams + stream :: connections * streams]
+                if stream_keys:
+                    self._open_watch_stream(channel, stream_keys)
 
-    def _create(self, wire: Wire, keys: Sequence[bytes]) -> None:
-        block = stateless_block(request_headers(client.WATCH, f"127.0.0.1:{self._port}"))
-        connection = wire.connection
-        body = Body()
-        stream = connection.start(block, body)
+    def _open_watch_stream(self, channel: Channel, keys: Sequence[bytes]) -> None:
+        block = encode_stateless_headers(
+            build_request_headers(client.WATCH, f"127.0.0.1:{self._port}")
+        )
+        connection = channel.connection
+        body = ResponseBody()
+        stream = connection.open_stream(block, body)
         for key in keys:
             create = pb.WatchCreateRequest(key=key)
-            connection.write(stream, pb.WatchRequest(create_request=create).SerializeToString())
-        wire.starts[stream] = _clock()
-        self.loop.send(wire)
-        patience = Patience()
+            connection.send_message(
+                stream, pb.WatchRequest(create_request=create).SerializeToString()
+            )
+        channel.start_times[stream] = _clock()
+        self.loop.flush_channel(channel)
+        watchdog = ResponseWatchdog()
         created = 0
         while created < len(keys):
-            self._turn_set_up(patience)
-            messages = body.whole()
+            self._poll_during_setup(watchdog)
+            messages = body.parse_complete_messages()
             created = sum(pb.WatchResponse.FromString(message).created for message in messages)
-        connection.sinks[stream] = _Events(self._found)
+        connection.sinks[stream] = _WatchEventScanner(self._on_events)
 
-    def _turn_set_up(self, patience: Patience) -> None:
-        for wire, _ in self.loop.turn(1.0):
-            if wire.connection.failures:
-                raise LoadError(describe(wire.connection.failures))
-            self.loop.send(wire)
-        patience.check(lambda: "while watches were created")
+    def _poll_during_setup(self, watchdog: ResponseWatchdog) -> None:
+        for channel, _ in self.loop.poll(1.0):
+            if channel.connection.failures:
+                raise LoadError(format_failures(channel.connection.failures))
+            self.loop.flush_channel(channel)
+        watchdog.raise_if_expired(lambda: "while watches were created")
 
-    def _found(self, numbers: list[bytes]) -> None:
+    def _on_events(self, numbers: list[bytes]) -> None:
         now = _clock()
-        sent = self._sent
-        self._events += len(numbers)
-        self._latencies += [now - sent[number] for number in numbers]
+        send_times = self._send_times
+        self._event_count += len(numbers)
+        self._latencies += [now - send_times[number] for number in numbers]
 
-    def run(self, warm_up: float, seconds: float, mark: Callable[[], None]) -> Record:
+    def run(self, warm_up: float, seconds: float, mark: Callable[[], None]) -> RequestTimings:
         """Warm up, measure, wait for all events; each must come exactly once per watcher."""
-        with quiet():
-            self._until(_clock() + warm_up)
+        with gc_disabled():
+            self._run_until(_clock() + warm_up)
             self._latencies.clear()
             mark()
-            began = _clock()
-            self._until(began + seconds)
-            ended = _clock()
+            started_at = _clock()
+            self._run_until(started_at + seconds)
+            ended_at = _clock()
             mark()
             measured = list(self._latencies)
             self._drain()
-        return Record(ended - began, latencies=measured)
+        return RequestTimings(ended_at - started_at, latencies=measured)
 
-    def _until(self, deadline: float) -> None:
-        patience = Patience()
+    def _run_until(self, deadline: float) -> None:
+        watchdog = ResponseWatchdog()
         while _clock() < deadline:
-            self._submit()
-            self._turn(patience)
+            self._send_puts()
+            self._poll_responses(watchdog)
 
-    def _submit(self) -> None:
+    def _send_puts(self) -> None:
         source = self._source
-        free = self._window - (source.issued - self._events // self._watchers)
+        free = self._window - (source.issued - self._event_count // self._watchers)
         touched = set()
         for _ in range(free):
-            lane = self._lanes[self._next % len(self._lanes)]
-            self._next += 1
+            sender = self._senders[self._next_sender % len(self._senders)]
+            self._next_sender += 1
             number = b"%012d" % source.issued
             now = _clock()
-            if lane.queue(1, now, source.size):
-                self._sent[number] = now
-                touched.add(lane.wire)
-        for wire in touched:
-            self.loop.send(wire)
+            if sender.queue_requests(1, now, source.max_request_size):
+                self._send_times[number] = now
+                touched.add(sender.channel)
+        for channel in touched:
+            self.loop.flush_channel(channel)
 
-    def _turn(self, patience: Patience) -> None:
-        before = self._events
-        for wire, done in self.loop.turn(0.1):
-            lane = self._load.lanes.get(wire.fd)
-            if lane is not None:
-                self._load.settle(lane, done, _clock())
-            elif done or wire.connection.failures:
-                raise LoadError(f"a watch stream ended: {wire.connection.failures or 'OK'}")
-            if wire.connection.out:
-                self.loop.send(wire)
-        if self._events > before:
-            patience.progress()
+    def _poll_responses(self, watchdog: ResponseWatchdog) -> None:
+        before = self._event_count
+        for channel, done in self.loop.poll(0.1):
+            sender = self._load.senders.get(channel.fd)
+            if sender is not None:
+                self._load.record_completions(sender, done, _clock())
+            elif done or channel.connection.failures:
+                raise LoadError(f"a watch stream ended: {channel.connection.failures or 'OK'}")
+            if channel.connection.out:
+                self.loop.flush_channel(channel)
+        if self._event_count > before:
+            watchdog.reset()
         else:
-            patience.check(lambda: f"{self._missing()} events missing")
+            watchdog.raise_if_expired(lambda: f"{self._count_missing_events()} events missing")
 
-    def _missing(self) -> int:
-        return self._source.issued * self._watchers - self._events
+    def _count_missing_events(self) -> int:
+        return self._source.issued * self._watchers - self._event_count
 
     def _drain(self) -> None:
-        patience = Patience()
-        while self._load.open or self._missing() > 0:
-            self._turn(patience)
-        if self._missing():
-            raise LoadError(f"{-self._missing()} events came more than once")
-        self._load.record = Record()
+        watchdog = ResponseWatchdog()
+        while self._load.in_flight or self._count_missing_events() > 0:
+            self._poll_responses(watchdog)
+        if self._count_missing_events():
+            raise LoadError(f"{-self._count_missing_events()} events came more than once")
+        self._load.timings = RequestTimings()
 
 
-class KeepAlives:
+class LeaseKeepAliveLoad:
     """One LeaseKeepAlive stream per connection; each of its leases has one request in flight."""
 
     def __init__(self, port: int, leases: Sequence[Sequence[int]]) -> None:
-        self.loop = Loop()
+        self.loop = EpollLoop()
         self._latencies: list[float] = []
         self._streams: dict[int, _KeepAliveStream] = {}
-        block = stateless_block(request_headers(client.LEASE_KEEPALIVE, f"127.0.0.1:{port}"))
+        block = encode_stateless_headers(
+            build_request_headers(client.LEASE_KEEPALIVE, f"127.0.0.1:{port}")
+        )
         for ids in leases:
-            wire = Wire(port)
-            self.loop.add([wire])
-            self._streams[wire.fd] = _KeepAliveStream(wire, block, ids)
+            channel = Channel(port)
+            self.loop.add([channel])
+            self._streams[channel.fd] = _KeepAliveStream(channel, block, ids)
 
     def close(self) -> None:
         self.loop.close()
 
-    def run(self, warm_up: float, seconds: float, mark: Callable[[], None]) -> Record:
+    def run(self, warm_up: float, seconds: float, mark: Callable[[], None]) -> RequestTimings:
         """Warm up, measure, wait for what is in flight."""
-        with quiet():
+        with gc_disabled():
             for stream in self._streams.values():
-                stream.renew_all()
-                self.loop.send(stream.wire)
-            self._until(_clock() + warm_up)
+                stream.queue_renewals()
+                self.loop.flush_channel(stream.channel)
+            self._run_until(_clock() + warm_up)
             self._latencies.clear()
             mark()
-            began = _clock()
-            self._until(began + seconds)
-            ended = _clock()
+            started_at = _clock()
+            self._run_until(started_at + seconds)
+            ended_at = _clock()
             mark()
             measured = list(self._latencies)
             self._drain()
-        return Record(ended - began, latencies=measured)
+        return RequestTimings(ended_at - started_at, latencies=measured)
 
-    def _until(self, deadline: float) -> None:
-        patience = Patience()
+    def _run_until(self, deadline: float) -> None:
+        watchdog = ResponseWatchdog()
         while _clock() < deadline:
-            self._turn(patience, again=True)
+            self._poll_responses(watchdog, resend=True)
 
     def _drain(self) -> None:
-        patience = Patience()
-        while any(stream.wire.starts for stream in self._streams.values()):
-            self._turn(patience, again=False)
+        watchdog = ResponseWatchdog()
+        while any(stream.channel.start_times for stream in self._streams.values()):
+            self._poll_responses(watchdog, resend=False)
 
-    def _turn(self, patience: Patience, *, again: bool) -> None:
-        for wire, done in self.loop.turn(0.1):
-            if done or wire.connection.failures:
-                raise LoadError(f"a keepalive stream ended: {wire.connection.failures or 'OK'}")
-            latencies = self._streams[wire.fd].answered(again=again)
+    def _poll_responses(self, watchdog: ResponseWatchdog, *, resend: bool) -> None:
+        for channel, done in self.loop.poll(0.1):
+            if done or channel.connection.failures:
+                raise LoadError(f"a keepalive stream ended: {channel.connection.failures or 'OK'}")
+            latencies = self._streams[channel.fd].process_responses(resend=resend)
             self._latencies += latencies
             if latencies:
-                patience.progress()
-            if wire.connection.out:
-                self.loop.send(wire)
-        patience.check(lambda: "keepalives in flight")
+                watchdog.reset()
+            if channel.connection.out:
+                self.loop.flush_channel(channel)
+        watchdog.raise_if_expired(lambda: "keepalives in flight")
 
 
 class _KeepAliveStream:
-    """One stream; ``wire.starts`` maps lease ids to when they were sent."""
+    """One stream; ``channel.starts`` maps lease ids to when they were sent."""
 
-    def __init__(self, wire: Wire, block: bytes, leases: Sequence[int]) -> None:
-        self.wire = wire
-        self._rest = b""
+    def __init__(self, channel: Channel, block: bytes, leases: Sequence[int]) -> None:
+        self.channel = channel
+        self._buffer = b""
         self._received: list[bytes] = []
-        self._stream = wire.connection.start(block, self)
-        self._requests = dict(self._encode(leases))
-        self._owed = list(leases)
+        self._stream = channel.connection.open_stream(block, self)
+        self._requests = dict(self._encode_requests(leases))
+        self._unsent = list(leases)
 
-    def _encode(self, leases: Sequence[int]) -> Iterator[tuple[int, bytes]]:
+    def _encode_requests(self, leases: Sequence[int]) -> Iterator[tuple[int, bytes]]:
         for lease in leases:
             message = pb.LeaseKeepAliveRequest(ID=lease).SerializeToString()
-            yield lease, data_frames(self._stream, envelope(message), end=False)
+            yield lease, encode_data_frames(self._stream, add_grpc_prefix(message), end=False)
 
-    def data(self, payload: bytes) -> None:
-        messages, self._rest = split_messages(self._rest + payload)
+    def on_data(self, payload: bytes) -> None:
+        messages, self._buffer = split_grpc_messages(self._buffer + payload)
         self._received += messages
 
-    def renew_all(self) -> None:
+    def queue_renewals(self) -> None:
         """Queue the requests that are owed, as far as flow control allows."""
-        append = self.wire.connection.append
+        append = self.channel.connection.try_send_frame
         now = _clock()
-        while self._owed and append(self._stream, self._requests[self._owed[-1]]):
-            self.wire.starts[self._owed.pop()] = now
+        while self._unsent and append(self._stream, self._requests[self._unsent[-1]]):
+            self.channel.start_times[self._unsent.pop()] = now
 
-    def answered(self, *, again: bool) -> list[float]:
-        """The latencies of the replies that came; with ``again`` each is sent anew."""
+    def process_responses(self, *, resend: bool) -> list[float]:
+        """The latencies of the replies that came; with ``resend`` each is sent anew."""
         now = _clock()
         latencies = []
         for message in self._received:
-            reply = pb.LeaseKeepAliveResponse.FromString(message)
-            if reply.TTL <= 0:
-                raise LoadError(f"lease {reply.ID:x} is gone")
-            latencies.append(now - self.wire.starts.pop(reply.ID))
-            if again:
-                self._owed.append(reply.ID)
+            response = pb.LeaseKeepAliveResponse.FromString(message)
+            if response.TTL <= 0:
+                raise LoadError(f"lease {response.ID:x} is gone")
+            latencies.append(now - self.channel.start_times.pop(response.ID))
+            if resend:
+                self._unsent.append(response.ID)
         self._received.clear()
-        if again and self._owed:
-            self.renew_all()
+        if resend and self._unsent:
+            self.queue_renewals()
         return latencies

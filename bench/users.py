@@ -5,43 +5,50 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from bench.client import AUTH, Client
-from bench.members import Ask, Member, Program, first_get
-from bench.secure import Port
+from bench.client import AUTH_SERVICE, GrpcClient
+from bench.members import MemberProcess, ReadinessProbe, ServerProgram, probe_with_get
+from bench.secure import PortWithCredentials
 from kvorum.common.pb import authpb
 from kvorum.common.pb import etcdserverpb as pb
 
-LOGIN: Final = pb.AuthenticateRequest(name="user", password="bench")
-_EVERY_KEY: Final = authpb.Permission(
+LOGIN_REQUEST: Final = pb.AuthenticateRequest(name="user", password="bench")
+_ALL_KEYS_PERMISSION: Final = authpb.Permission(
     permType=authpb.Permission.READWRITE, key=b"\0", range_end=b"\0"
 )
-_STEPS: Final = (
+_AUTH_SETUP_REQUESTS: Final = (
     ("UserAdd", pb.AuthUserAddRequest(name="root", password="root")),
     ("UserGrantRole", pb.AuthUserGrantRoleRequest(user="root", role="root")),
     ("RoleAdd", pb.AuthRoleAddRequest(name="all")),
-    ("RoleGrantPermission", pb.AuthRoleGrantPermissionRequest(name="all", perm=_EVERY_KEY)),
-    ("UserAdd", pb.AuthUserAddRequest(name=LOGIN.name, password=LOGIN.password)),
-    ("UserGrantRole", pb.AuthUserGrantRoleRequest(user=LOGIN.name, role="all")),
+    (
+        "RoleGrantPermission",
+        pb.AuthRoleGrantPermissionRequest(name="all", perm=_ALL_KEYS_PERMISSION),
+    ),
+    ("UserAdd", pb.AuthUserAddRequest(name=LOGIN_REQUEST.name, password=LOGIN_REQUEST.password)),
+    ("UserGrantRole", pb.AuthUserGrantRoleRequest(user=LOGIN_REQUEST.name, role="all")),
     ("AuthEnable", pb.AuthEnableRequest()),
 )
 
 
-class CheckingMember(Member):
+class AuthEnabledMember(MemberProcess):
     """It checks users. Its port is spoken to as one who has a permission for every key, with a
     token that outlives the run."""
 
-    def __init__(self, program: Program, root: Path) -> None:
+    def __init__(self, program: ServerProgram, root: Path) -> None:
         super().__init__(program, root, ("--auth-token-ttl=86400",))
 
-    def start(self, ask: Ask = first_get) -> float:
-        seconds = super().start(ask)
-        client = Client(self.port)
+    def start(self, probe: ReadinessProbe = probe_with_get) -> float:
+        seconds = super().start(probe)
+        client = GrpcClient(self.port)
         try:
-            for method, request in _STEPS:
-                client.call(AUTH + method, request, pb.AuthEnableResponse)  # all have a header
-            answer = client.call(AUTH + "Authenticate", LOGIN, pb.AuthenticateResponse)
+            for method, request in _AUTH_SETUP_REQUESTS:
+                client.call(
+                    AUTH_SERVICE + method, request, pb.AuthEnableResponse
+                )  # all have a header
+            response = client.call(
+                AUTH_SERVICE + "Authenticate", LOGIN_REQUEST, pb.AuthenticateResponse
+            )
         finally:
             client.close()
-        self.port = Port(self.port)
-        self.port.token = answer.token
+        self.port = PortWithCredentials(self.port)
+        self.port.token = response.token
         return seconds

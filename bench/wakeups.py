@@ -16,35 +16,37 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from bench.client import PUT, Client
+from bench.client import PUT, GrpcClient
 from bench.cluster import Cluster
-from bench.members import Member, Program
+from bench.members import MemberProcess, ServerProgram
 from kvorum.common.pb import etcdserverpb as pb
 
-WARM_UP: Final = 50
+WARM_UP_PUTS: Final = 50
 """Puts before anything is counted."""
-SHOWN: Final = 9
+MAX_SYSCALLS_SHOWN: Final = 9
 """System calls that are named for each member, the most frequent first."""
-_CALL: Final = re.compile(r"^(?:\[?(?:pid +)?\d+\]? +)?(\w+)\(", re.MULTILINE)
+_SYSCALL_PATTERN: Final = re.compile(r"^(?:\[?(?:pid +)?\d+\]? +)?(\w+)\(", re.MULTILINE)
 
 
-class Usage(NamedTuple):
+class ProcessUsage(NamedTuple):
     """What a process has used so far. It wakes up as often as it has gone to sleep."""
 
     wakeups: int
-    seconds: float
+    cpu_seconds: float
 
 
-def usage(member: Member) -> Usage:
+def read_process_usage(member: MemberProcess) -> ProcessUsage:
     """Of all threads together."""
-    texts = [path.read_text() for path in Path(f"/proc/{member.pid}/task").glob("*/status")]
-    sleeps = [re.search(r"^voluntary_ctxt_switches:\s+(\d+)", text, re.MULTILINE) for text in texts]
-    return Usage(sum(int(found[1]) for found in sleeps if found), member.cpu_seconds())
+    statuses = [path.read_text() for path in Path(f"/proc/{member.pid}/task").glob("*/status")]
+    matches = [
+        re.search(r"^voluntary_ctxt_switches:\s+(\d+)", status, re.MULTILINE) for status in statuses
+    ]
+    return ProcessUsage(sum(int(match[1]) for match in matches if match), member.cpu_seconds())
 
 
-def put(port: int, count: int) -> None:
+def send_sequential_puts(port: int, count: int) -> None:
     """One put after the other."""
-    client = Client(port)
+    client = GrpcClient(port)
     request = pb.PutRequest(key=b"wakeups", value=b"v" * 256)
     try:
         for _ in range(count):
@@ -53,7 +55,7 @@ def put(port: int, count: int) -> None:
         client.close()
 
 
-def count_calls(members: Sequence[Member], port: int, puts: int, root: Path) -> list[str]:
+def count_syscalls(members: Sequence[MemberProcess], port: int, puts: int, root: Path) -> list[str]:
     """The system calls of each member, as text. Everything is several times slower meanwhile."""
     outputs = [root / f"{member.name}.calls" for member in members]
     tracers = [
@@ -61,54 +63,56 @@ def count_calls(members: Sequence[Member], port: int, puts: int, root: Path) -> 
         for member, out in zip(members, outputs, strict=True)
     ]
     try:
-        put(port, WARM_UP)  # until the tracers are there
+        send_sequential_puts(port, WARM_UP_PUTS)  # until the tracers are there
         for out in outputs:
             out.write_bytes(b"")
-        put(port, puts)
+        send_sequential_puts(port, puts)
     finally:
         for tracer in tracers:
             tracer.send_signal(signal.SIGINT)
             tracer.wait()
-    return [_table(out.read_text(errors="replace"), puts) for out in outputs]
+    return [_format_syscall_counts(out.read_text(errors="replace"), puts) for out in outputs]
 
 
-def _table(trace: str, puts: int) -> str:
-    names = [found[1] for found in _CALL.finditer(trace)]
-    often = sorted(set(names), key=names.count, reverse=True)[:SHOWN]
-    return ", ".join(f"{name} {names.count(name) / puts:.1f}" for name in often)
+def _format_syscall_counts(trace: str, puts: int) -> str:
+    names = [match[1] for match in _SYSCALL_PATTERN.finditer(trace)]
+    most_frequent = sorted(set(names), key=names.count, reverse=True)[:MAX_SYSCALLS_SHOWN]
+    return ", ".join(f"{name} {names.count(name) / puts:.1f}" for name in most_frequent)
 
 
 def main() -> None:
-    parse = argparse.ArgumentParser(prog="python -m bench.wakeups", description=__doc__)
-    parse.add_argument("--program", default="kvorum", help="the server, kvorum or an etcd")
-    parse.add_argument("--puts", type=int, default=500)
-    parse.add_argument("--follower", action="store_true", help="put through a follower")
-    parse.add_argument("--calls", action="store_true", help="count system calls, too, by strace")
-    options = parse.parse_args()
-    program = Program("the server", (shutil.which(options.program) or options.program,))
+    parser = argparse.ArgumentParser(prog="python -m bench.wakeups", description=__doc__)
+    parser.add_argument("--program", default="kvorum", help="the server, kvorum or an etcd")
+    parser.add_argument("--puts", type=int, default=500)
+    parser.add_argument("--follower", action="store_true", help="put through a follower")
+    parser.add_argument("--calls", action="store_true", help="count system calls, too, by strace")
+    options = parser.parse_args()
+    program = ServerProgram("the server", (shutil.which(options.program) or options.program,))
     with tempfile.TemporaryDirectory(prefix="wakeups-") as root:
         cluster = Cluster(program, Path(root))
         try:
             cluster.start()
-            cluster.settle()
-            report(cluster, options.puts, Path(root), options)
+            cluster.wait_until_stable()
+            report_cost_per_put(cluster, options.puts, Path(root), options)
         finally:
-            cluster.discard()
+            cluster.stop_and_delete()
 
 
-def report(cluster: Cluster, puts: int, root: Path, options: argparse.Namespace) -> None:
+def report_cost_per_put(
+    cluster: Cluster, puts: int, root: Path, options: argparse.Namespace
+) -> None:
     """Print a line for each member, the leader first."""
     members = [cluster.leader, *cluster.followers]
     port = members[1 if options.follower else 0].port
-    put(port, WARM_UP)
-    before = [usage(member) for member in members]
-    put(port, puts)
-    after = [usage(member) for member in members]
-    calls = count_calls(members, port, puts, root) if options.calls else [""] * len(members)
+    send_sequential_puts(port, WARM_UP_PUTS)
+    before = [read_process_usage(member) for member in members]
+    send_sequential_puts(port, puts)
+    after = [read_process_usage(member) for member in members]
+    calls = count_syscalls(members, port, puts, root) if options.calls else [""] * len(members)
     for role, old, new, names in zip(
         ("leader", "follower", "follower"), before, after, calls, strict=True
     ):
-        wakeups, micros = new.wakeups - old.wakeups, 1e6 * (new.seconds - old.seconds)
+        wakeups, micros = new.wakeups - old.wakeups, 1e6 * (new.cpu_seconds - old.cpu_seconds)
         print(f"{role:9} {wakeups / puts:5.2f} wake-ups {micros / puts:6.0f} us of CPU  {names}")
 
 

@@ -8,11 +8,11 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from bench.connection import Connection, Failure, ProtocolError
-from bench.secure import Port, SecureSocket
+from bench.connection import Http2Connection, ProtocolError, StreamFailure
+from bench.secure import PortWithCredentials, TlsSocket
 
-READ_SIZE: Final = 65_536
-SILENCE: Final = 30.0
+READ_SIZE_BYTES: Final = 65_536
+RESPONSE_TIMEOUT_SECONDS: Final = 30.0
 """Seconds without one reply, while some are awaited, after which a run is given up."""
 
 
@@ -20,25 +20,25 @@ class LoadError(Exception):
     """The run is worthless: replies were errors, missing or wrong. The text says which."""
 
 
-class Wire:
+class Channel:
     """A socket with its connection, and when each request in flight was started.
 
-    ``starts`` maps stream ids to ``time.perf_counter()`` seconds.
+    ``start_times`` maps stream ids to ``time.perf_counter()`` seconds.
     """
 
-    __slots__ = ("backlog", "connection", "fd", "sock", "starts", "watched")
+    __slots__ = ("awaiting_writable", "backlog", "connection", "fd", "sock", "start_times")
 
     def __init__(self, port: int) -> None:
-        plain = socket.create_connection(("127.0.0.1", int(port)), timeout=10)
-        plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        context = port.context if isinstance(port, Port) else None
-        self.sock = plain if context is None else SecureSocket(plain, context)
+        sock = socket.create_connection(("127.0.0.1", int(port)), timeout=10)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        context = port.context if isinstance(port, PortWithCredentials) else None
+        self.sock = sock if context is None else TlsSocket(sock, context)
         self.sock.setblocking(False)
         self.fd = self.sock.fileno()
-        self.connection = Connection()
-        self.starts: dict[int, float] = {}
+        self.connection = Http2Connection()
+        self.start_times: dict[int, float] = {}
         self.backlog = b""
-        self.watched = False
+        self.awaiting_writable = False
 
     def close(self) -> None:
         self.sock.close()
@@ -46,19 +46,19 @@ class Wire:
     def receive(self) -> list[int]:
         """Read once; returns the streams that ended well. Raises LoadError at end of file."""
         try:
-            data = self.sock.recv(READ_SIZE)
+            data = self.sock.recv(READ_SIZE_BYTES)
         except BlockingIOError:
             return []
         except OSError as error:
-            raise LoadError(self._lost(str(error))) from error
+            raise LoadError(self._format_disconnect_error(str(error))) from error
         if not data:
-            raise LoadError(self._lost("closed by the server"))
+            raise LoadError(self._format_disconnect_error("closed by the server"))
         try:
             return self.connection.feed(data)
         except ProtocolError as error:
             raise LoadError(f"the server broke the protocol: {error}") from error
 
-    def transmit(self) -> None:
+    def flush(self) -> None:
         """Send what the connection has to send, as far as the socket takes it."""
         out = self.connection.out
         if self.backlog:
@@ -70,91 +70,91 @@ class Wire:
         except BlockingIOError:
             sent = 0
         except OSError as error:
-            raise LoadError(self._lost(str(error))) from error
+            raise LoadError(self._format_disconnect_error(str(error))) from error
         self.backlog = data[sent:] if sent < len(data) else b""
 
-    def _lost(self, why: str) -> str:
-        said = f" ({self.connection.goaway})" if self.connection.goaway else ""
-        waiting = max(len(self.starts), len(self.connection.sinks))
-        return f"connection lost with {waiting} requests open: {why}{said}"
+    def _format_disconnect_error(self, reason: str) -> str:
+        goaway = f" ({self.connection.goaway})" if self.connection.goaway else ""
+        waiting = max(len(self.start_times), len(self.connection.sinks))
+        return f"connection lost with {waiting} requests open: {reason}{goaway}"
 
 
-class Loop:
+class EpollLoop:
     """Waits for many wires at once."""
 
     def __init__(self) -> None:
         self._epoll = select.epoll()
-        self.wires: dict[int, Wire] = {}
+        self.channels: dict[int, Channel] = {}
 
-    def add(self, wires: Iterable[Wire]) -> None:
-        for wire in wires:
-            self.wires[wire.fd] = wire
-            self._epoll.register(wire.fd, select.EPOLLIN)
+    def add(self, channels: Iterable[Channel]) -> None:
+        for channel in channels:
+            self.channels[channel.fd] = channel
+            self._epoll.register(channel.fd, select.EPOLLIN)
 
-    def remove(self, wire: Wire) -> None:
+    def remove(self, channel: Channel) -> None:
         """Forget a wire; the owner closes it."""
-        if self.wires.pop(wire.fd, None) is not None:
-            self._epoll.unregister(wire.fd)
+        if self.channels.pop(channel.fd, None) is not None:
+            self._epoll.unregister(channel.fd)
 
     def close(self) -> None:
         """Close the loop and all its wires."""
-        for wire in self.wires.values():
-            wire.close()
-        self.wires.clear()
+        for channel in self.channels.values():
+            channel.close()
+        self.channels.clear()
         self._epoll.close()
 
-    def sleep(self, seconds: float) -> bool:
+    def wait_readable(self, seconds: float) -> bool:
         """Wait until a wire is readable or the time is over; finer than epoll's milliseconds."""
         return bool(select.select([self._epoll], [], [], max(0.0, seconds))[0])
 
-    def turn(self, timeout: float) -> list[tuple[Wire, list[int]]]:
+    def poll(self, timeout: float) -> list[tuple[Channel, list[int]]]:
         """Wait at most ``timeout`` seconds, read; the wires read with their finished streams.
 
         The caller transmits on the returned wires.
         """
-        read = []
-        wires = self.wires
+        ready = []
+        channels = self.channels
         for fd, event in self._epoll.poll(timeout):
-            wire = wires[fd]
+            channel = channels[fd]
             if event & ~select.EPOLLOUT:
-                read.append((wire, wire.receive()))
+                ready.append((channel, channel.receive()))
             if event & select.EPOLLOUT:
-                wire.transmit()
-                self.watch(wire)
-        return read
+                channel.flush()
+                self.update_write_interest(channel)
+        return ready
 
-    def watch(self, wire: Wire) -> None:
+    def update_write_interest(self, channel: Channel) -> None:
         """Ask for writability while a wire has a backlog; call after a transmit that left one."""
-        wanted = bool(wire.backlog)
-        if wanted != wire.watched:
-            wire.watched = wanted
-            mask = select.EPOLLIN | (select.EPOLLOUT if wanted else 0)
-            self._epoll.modify(wire.fd, mask)
+        has_backlog = bool(channel.backlog)
+        if has_backlog != channel.awaiting_writable:
+            channel.awaiting_writable = has_backlog
+            mask = select.EPOLLIN | (select.EPOLLOUT if has_backlog else 0)
+            self._epoll.modify(channel.fd, mask)
 
-    def send(self, wire: Wire) -> None:
+    def flush_channel(self, channel: Channel) -> None:
         """Transmit and see to the rest."""
-        wire.transmit()
-        if wire.backlog or wire.watched:
-            self.watch(wire)
+        channel.flush()
+        if channel.backlog or channel.awaiting_writable:
+            self.update_write_interest(channel)
 
 
-class Patience:
-    """Raises LoadError when nothing has come for ``SILENCE`` seconds."""
+class ResponseWatchdog:
+    """Raises LoadError when nothing has come for ``RESPONSE_TIMEOUT_SECONDS`` seconds."""
 
-    __slots__ = ("_last",)
+    __slots__ = ("_last_progress",)
 
     def __init__(self) -> None:
-        self._last = time.perf_counter()
+        self._last_progress = time.perf_counter()
 
-    def progress(self) -> None:
-        self._last = time.perf_counter()
+    def reset(self) -> None:
+        self._last_progress = time.perf_counter()
 
-    def check(self, what: Callable[[], str]) -> None:
-        if time.perf_counter() - self._last > SILENCE:
-            raise LoadError(f"no reply for {SILENCE:.0f} s: {what()}")
+    def raise_if_expired(self, describe_state: Callable[[], str]) -> None:
+        if time.perf_counter() - self._last_progress > RESPONSE_TIMEOUT_SECONDS:
+            raise LoadError(f"no reply for {RESPONSE_TIMEOUT_SECONDS:.0f} s: {describe_state()}")
 
 
-def describe(failures: list[Failure]) -> str:
+def format_failures(failures: list[StreamFailure]) -> str:
     """Failed replies in one line: how many, and the first."""
     first = failures[0]
     return f"{len(failures)} replies were errors, the first: code {first.code} {first.message!r}"

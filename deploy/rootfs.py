@@ -17,9 +17,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-USER: Final = 65532
-PACKAGE: Final = Path(sysconfig.get_path("platlib"), "kvorum")
-PROGRAMS: Final = ("/bin/sh", "/bin/grep", "/bin/sleep")
+USER_ID: Final = 65532
+PACKAGE_DIR: Final = Path(sysconfig.get_path("platlib"), "kvorum")
+SYSTEM_PROGRAMS: Final = ("/bin/sh", "/bin/grep", "/bin/sleep")
 """What the start script in kubernetes.yaml and in the Helm chart runs."""
 SYSTEM_FILES: Final = (
     "/etc/ld.so.cache",  # tells the loader about libraries in /usr/local
@@ -28,9 +28,9 @@ SYSTEM_FILES: Final = (
     "/etc/os-release",  # this file and the next are for vulnerability scanners
     "/etc/debian_version",
 )
-WRITTEN_FILES: Final = {
-    "etc/passwd": f"root:x:0:0::/:/bin/sh\nkvorum:x:{USER}:{USER}::/data:/bin/sh\n",
-    "etc/group": f"root:x:0:\nkvorum:x:{USER}:\n",
+GENERATED_FILES: Final = {
+    "etc/passwd": f"root:x:0:0::/:/bin/sh\nkvorum:x:{USER_ID}:{USER_ID}::/data:/bin/sh\n",
+    "etc/group": f"root:x:0:\nkvorum:x:{USER_ID}:\n",
     "etc/nsswitch.conf": "hosts: files dns\n",
 }
 UNUSED_IN_PYTHON: Final = (
@@ -44,7 +44,7 @@ UNUSED_IN_PACKAGES: Final = (
 )
 
 
-class Image:
+class RootfsBuilder:
     """A directory that receives files from this system."""
 
     def __init__(self, root: Path) -> None:
@@ -52,94 +52,98 @@ class Image:
         self.files: set[Path] = set()
         """The real paths of the files that were copied."""
 
-    def place(self, path: Path) -> Path:
+    def prepare_path(self, path: Path) -> Path:
         """Return where a path of this system is in the image, and create its directory."""
-        place = self.root / path.relative_to("/")
-        place.parent.mkdir(parents=True, exist_ok=True)
-        return place
+        destination = self.root / path.relative_to("/")
+        destination.parent.mkdir(parents=True, exist_ok=True)
+        return destination
 
-    def add(self, path: Path) -> None:
+    def copy_file(self, path: Path) -> None:
         """Copy a file, and all symbolic links that lead to it."""
         for part in (*reversed(path.parents), path):
             if part.is_symlink():
-                if not self.place(part).is_symlink():
-                    self.place(part).symlink_to(part.readlink())
+                if not self.prepare_path(part).is_symlink():
+                    self.prepare_path(part).symlink_to(part.readlink())
                 target = part.parent / part.readlink() / path.relative_to(part)
-                self.add(Path(os.path.normpath(target)))
+                self.copy_file(Path(os.path.normpath(target)))
                 return
         if path not in self.files and not path.is_dir():
             self.files.add(path)
             # Keep the modification time, because Python compares it with that in the bytecode.
-            shutil.copy2(path, self.place(path))
+            shutil.copy2(path, self.prepare_path(path))
 
 
 def main(root: Path) -> None:
     os.umask(0o022)
     root.mkdir()
-    image = Image(root)
-    for path in _files(Path(sysconfig.get_path("stdlib")).resolve(), UNUSED_IN_PYTHON):
+    image = RootfsBuilder(root)
+    for path in _walk_files(Path(sysconfig.get_path("stdlib")).resolve(), UNUSED_IN_PYTHON):
         if path.suffix == ".py":
             # The file system is read-only, so without bytecode, every start would compile these
             # modules. With it, their sources are not needed.
-            py_compile.compile(str(path), f"{image.place(path)}c", doraise=True)
+            py_compile.compile(str(path), f"{image.prepare_path(path)}c", doraise=True)
         else:
-            image.add(path)
+            image.copy_file(path)
     for path in (
-        *_files(Path(sys.prefix), UNUSED_IN_PACKAGES),
-        *map(Path, PROGRAMS + SYSTEM_FILES),
+        *_walk_files(Path(sys.prefix), UNUSED_IN_PACKAGES),
+        *map(Path, SYSTEM_PROGRAMS + SYSTEM_FILES),
     ):
-        image.add(path)
-    for library in _libraries(_binaries(image)):
-        image.add(library)
-    _strip(image)
-    _add_package_records(image)
-    for name, text in WRITTEN_FILES.items():
+        image.copy_file(path)
+    for library in _find_shared_libraries(_find_elf_binaries(image)):
+        image.copy_file(library)
+    _strip_binaries(image)
+    _add_dpkg_records(image)
+    for name, text in GENERATED_FILES.items():
         (root / name).write_text(text)
     (root / "data").mkdir(mode=0o700)
-    os.chown(root / "data", USER, USER)
+    os.chown(root / "data", USER_ID, USER_ID)
 
 
-def _files(folder: Path, unused: str) -> Iterator[Path]:
+def _walk_files(directory: Path, exclude: str) -> Iterator[Path]:
     """Yield the files and links in a directory tree, except where a name matches a pattern."""
-    for path in sorted(folder.iterdir()):
-        if any(map(path.match, unused.split())):
+    for path in sorted(directory.iterdir()):
+        if any(map(path.match, exclude.split())):
             continue
         if path.is_dir() and not path.is_symlink():
-            yield from _files(path, unused)
+            yield from _walk_files(path, exclude)
         else:
             yield path
 
 
-def _binaries(image: Image) -> list[Path]:
+def _find_elf_binaries(image: RootfsBuilder) -> list[Path]:
     """Return the programs and libraries that were copied so far."""
-    found = []
+    binaries = []
     for path in sorted(image.files):
         with path.open("rb") as file:
             if file.read(4) == b"\x7fELF":
-                found.append(path)
-    return found
+                binaries.append(path)
+    return binaries
 
 
-def _strip(image: Image) -> None:
+def _strip_binaries(image: RootfsBuilder) -> None:
     """Remove debug information, which is most of the size of some wheels."""
-    for path in _binaries(image):
+    for path in _find_elf_binaries(image):
         if path.is_relative_to(sys.prefix) or path.is_relative_to(sys.base_prefix):
             # Kvorum's compiled modules keep their function names, for profilers.
-            is_ours = "kvorum" in path.name or path.is_relative_to(PACKAGE)
-            _run("strip", "--strip-debug" if is_ours else "--strip-unneeded", image.place(path))
+            is_kvorum = "kvorum" in path.name or path.is_relative_to(PACKAGE_DIR)
+            _run_command(
+                "strip",
+                "--strip-debug" if is_kvorum else "--strip-unneeded",
+                image.prepare_path(path),
+            )
 
 
-def _libraries(binaries: list[Path]) -> set[Path]:
+def _find_shared_libraries(binaries: list[Path]) -> set[Path]:
     """Return the libraries that these files load. Exits if one is not installed."""
-    listed = _run("ldd", *binaries)
+    output = _run_command("ldd", *binaries)
     # A library in a wheel finds the others there only through the module that loads it.
-    missing = set(re.findall(r"(\S+) => not found", listed)) - {path.name for path in binaries}
+    missing = set(re.findall(r"(\S+) => not found", output)) - {path.name for path in binaries}
     if missing:
         sys.exit(f"these libraries are not installed: {', '.join(sorted(missing))}")
-    return {Path(os.path.normpath(path)) for path in re.findall(r"\s(/\S+) \(0x", listed)}
+    return {Path(os.path.normpath(path)) for path in re.findall(r"\s(/\S+) \(0x", output)}
 
 
-def _add_package_records(image: Image) -> None:
+def _add_dpkg_records(image: RootfsBuilder) -> None:
     """Record which Debian packages the files come from, with their licenses. Without these records,
     vulnerability scanners would overlook libraries such as OpenSSL."""
     names = {path.name for path in image.files}
@@ -148,15 +152,15 @@ def _add_package_records(image: Image) -> None:
         owned = (path for path in map(Path, listing.read_text().splitlines()) if path.name in names)
         if any(path.parent.resolve() / path.name in image.files for path in owned):
             packages.add(listing.stem)
-    status = _run("dpkg-query", "--status", *sorted(packages))
-    image.place(Path("/var/lib/dpkg/status")).write_text(status)
+    status = _run_command("dpkg-query", "--status", *sorted(packages))
+    image.prepare_path(Path("/var/lib/dpkg/status")).write_text(status)
     for package in packages:
         notice = Path("/usr/share/doc", package.partition(":")[0], "copyright")
         if notice.exists():
-            image.add(notice)
+            image.copy_file(notice)
 
 
-def _run(*command: str | Path) -> str:
+def _run_command(*command: str | Path) -> str:
     return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
 
 

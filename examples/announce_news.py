@@ -2,6 +2,6 @@
 
 from kvorum import Client
 
-with Client() as db, db.announce("service/web/1", "ready") as me:
-    while news := input():
-        me.update(news)  # with put, the key would remain after the program has exited
+with Client() as db, db.announce("service/web/1", "ready") as registration:
+    while status := input():
+        registration.update(status)  # with put, the key would remain after the program has exited

@@ -2,10 +2,10 @@
 
 import asyncio
 
-from kvorum import AsyncClient, Lost
+from kvorum import AsyncClient, LeaseLost
 
 
-async def schedule_for_ever() -> None:
+async def schedule_forever() -> None:
     while True:
         print("scheduling")
         await asyncio.sleep(1)
@@ -15,8 +15,8 @@ async def main() -> None:
     async with AsyncClient() as db:
         try:
             async with db.lead("scheduler", value="host-7"):
-                await schedule_for_ever()  # cancelled if the leadership is lost
-        except Lost:
+                await schedule_forever()  # cancelled if the leadership is lost
+        except LeaseLost:
             print("another host leads")
 
 

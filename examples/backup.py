@@ -12,13 +12,13 @@ from pathlib import Path
 from kvorum import Client, Error
 
 
-def main(folder: Path, keep: int) -> None:
-    folder.mkdir(parents=True, exist_ok=True)
-    path = folder / time.strftime("%Y%m%d-%H%M%S.db", time.gmtime())
+def main(directory: Path, keep: int) -> None:
+    directory.mkdir(parents=True, exist_ok=True)
+    path = directory / time.strftime("%Y%m%d-%H%M%S.db", time.gmtime())
     with Client() as db:
         revision = db.cluster.snapshot(path)
     print(f"{path}: {path.stat().st_size} bytes, revision {revision}")
-    for old in sorted(folder.glob("*.db"))[:-keep]:
+    for old in sorted(directory.glob("*.db"))[:-keep]:
         old.unlink()
 
 

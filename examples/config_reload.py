@@ -16,14 +16,14 @@ from pathlib import Path
 from kvorum import Client, Entry
 
 
-def write(path: Path, settings: Mapping[str, Entry]) -> bool:
+def write_if_changed(path: Path, settings: Mapping[str, Entry]) -> bool:
     """Return whether the file had to change. Readers see either the old or the new file."""
     text = json.dumps({key: entry.text for key, entry in settings.items()}, indent=2)
     if path.exists() and path.read_text() == text:
         return False
-    unfinished = path.with_name(path.name + ".new")
-    unfinished.write_text(text)
-    unfinished.replace(path)
+    temp_path = path.with_name(path.name + ".new")
+    temp_path.write_text(text)
+    temp_path.replace(path)
     return True
 
 
@@ -34,7 +34,7 @@ def main(prefix: str, path: Path, command: list[str]) -> None:
         with config.mirror(on_change=lambda change: changed.set()) as settings:
             while True:
                 changed.clear()
-                if write(path, settings) and subprocess.run(command).returncode != 0:
+                if write_if_changed(path, settings) and subprocess.run(command).returncode != 0:
                     print("failed:", *command, file=sys.stderr)
                 changed.wait()
 

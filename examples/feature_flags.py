@@ -16,10 +16,10 @@ from zlib import crc32
 from kvorum import Client
 
 
-def is_on(rule: str, flag: str, user: str) -> bool:
-    share = rule.removesuffix("%")
-    if share != rule and share.isdigit():
-        return crc32(f"{flag} {user}".encode()) % 100 < int(share)
+def is_flag_enabled(rule: str, flag: str, user: str) -> bool:
+    percent = rule.removesuffix("%")
+    if percent != rule and percent.isdigit():
+        return crc32(f"{flag} {user}".encode()) % 100 < int(percent)
     return rule == "on" or user in rule.split()
 
 
@@ -27,7 +27,7 @@ if len(sys.argv) != 2:
     sys.exit(__doc__)
 with Client() as db, db.namespace("flag/").mirror() as flags:
 
-    class Answer(BaseHTTPRequestHandler):
+    class FlagRequestHandler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             url = urlsplit(self.path)
             flag = url.path.strip("/")
@@ -35,6 +35,6 @@ with Client() as db, db.namespace("flag/").mirror() as flags:
             entry = flags.get(flag)
             self.send_response(200)
             self.end_headers()
-            self.wfile.write(b"on" if entry and is_on(entry.text, flag, user) else b"off")
+            self.wfile.write(b"on" if entry and is_flag_enabled(entry.text, flag, user) else b"off")
 
-    HTTPServer(("127.0.0.1", int(sys.argv[1])), Answer).serve_forever()
+    HTTPServer(("127.0.0.1", int(sys.argv[1])), FlagRequestHandler).serve_forever()

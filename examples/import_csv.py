@@ -15,7 +15,7 @@ from pathlib import Path
 from kvorum import Client
 
 
-def rows(path: Path, prefix: str) -> Iterator[tuple[str, bytes]]:
+def read_rows(path: Path, prefix: str) -> Iterator[tuple[str, bytes]]:
     with path.open(newline="", encoding="utf-8") as file:
         for row in csv.DictReader(file):
             name = next(iter(row.values()))
@@ -26,11 +26,11 @@ def rows(path: Path, prefix: str) -> Iterator[tuple[str, bytes]]:
 
 def main(path: Path, prefix: str) -> None:
     with Client() as db:
-        known = {entry.key: entry.value for entry in db.range(prefix=prefix)}
-        new = dict(rows(path, prefix))
-        written = db.put_many(pair for pair in new.items() if known.get(pair[0]) != pair[1])
+        existing = {entry.key: entry.value for entry in db.range(prefix=prefix)}
+        new = dict(read_rows(path, prefix))
+        written = db.put_many(pair for pair in new.items() if existing.get(pair[0]) != pair[1])
     print(f"{written} written, {len(new) - written} unchanged, ", end="")
-    print(f"{len(known.keys() - new.keys())} not in the file")
+    print(f"{len(existing.keys() - new.keys())} not in the file")
 
 
 if len(sys.argv) != 3:

@@ -5,11 +5,11 @@ import time
 from kvorum import Client
 
 
-def schedule() -> None:
+def schedule_jobs() -> None:
     print("scheduling")
     time.sleep(1)
 
 
 with Client() as db, db.lead("scheduler", value="host-7") as lead:  # waits until it is the leader
     while lead.held:
-        schedule()
+        schedule_jobs()

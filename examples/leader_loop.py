@@ -10,10 +10,10 @@ import asyncio
 import sys
 from socket import gethostname
 
-from kvorum import AsyncClient, Lost
+from kvorum import AsyncClient, LeaseLost
 
 
-async def work(command: list[str]) -> None:
+async def run_command(command: list[str]) -> None:
     process = await asyncio.create_subprocess_exec(*command)
     try:
         await process.wait()
@@ -23,16 +23,16 @@ async def work(command: list[str]) -> None:
             await process.wait()
 
 
-async def main(name: str, seconds: float, command: list[str]) -> None:
+async def main(name: str, interval: float, command: list[str]) -> None:
     async with AsyncClient() as db:
         while True:
             try:
                 async with db.lead(f"leader/{name}", value=gethostname()):
                     print("this host leads", flush=True)
                     while True:
-                        await work(command)
-                        await asyncio.sleep(seconds)
-            except Lost:
+                        await run_command(command)
+                        await asyncio.sleep(interval)
+            except LeaseLost:
                 print("another host leads", flush=True)
 
 

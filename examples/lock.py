@@ -1,6 +1,6 @@
 """A job that runs on only one host at a time."""
 
-from kvorum import Busy, Client, Lost, Put
+from kvorum import Client, LeaseLost, Put, WaitTimeout
 
 
 def run_job(fence: int) -> None:
@@ -13,7 +13,7 @@ with Client() as db:
             db.put("jobs/running", "host-7", lease=lock)  # deleted when the lock ends
             run_job(fence=lock.token)  # grows each time the lock changes hands
             db.commit(Put("jobs/last", "done"), when=lock)
-    except Busy:
+    except WaitTimeout:
         print("another host held the lock for the whole minute")
-    except Lost:
+    except LeaseLost:
         print("the lock was lost while the job was running")

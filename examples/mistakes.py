@@ -5,12 +5,12 @@ from collections.abc import Callable
 from kvorum import Client, Error, Key
 
 
-def wait_for_oneself(db: Client) -> None:
+def acquire_lock_twice(db: Client) -> None:
     with db.lock("door"), db.lock("door"):
         pass
 
 
-def ask_oneself(db: Client) -> None:
+def use_condition_as_bool(db: Client) -> None:
     if Key("door").missing:  # pyright: ignore[reportGeneralTypeIssues]
         pass
 
@@ -21,8 +21,8 @@ mistakes: list[Callable[[Client], object]] = [
     lambda db: db.delete(prefix=""),
     lambda db: Client("localhost:http"),
     lambda db: Client("localhost", cacert="missing.pem"),
-    wait_for_oneself,
-    ask_oneself,
+    acquire_lock_twice,
+    use_condition_as_bool,
 ]
 with Client() as db:
     for mistake in mistakes:

@@ -12,19 +12,19 @@ import subprocess
 import sys
 from datetime import date
 
-from kvorum import Client, Lost, Put
+from kvorum import Client, LeaseLost, Put
 
 
 def main(job: str, command: list[str]) -> int:
     today = date.today().isoformat()
-    done = f"job/{job}/done"
+    done_key = f"job/{job}/done"
     with Client() as db, db.lock(f"lock/{job}") as lock:
-        if db.get(done, default="").text == today:
+        if db.get(done_key, default="").text == today:
             return 0
         fence = {"FENCE": str(lock.token)}
         code = subprocess.run(command, env=os.environ | fence).returncode
-        if code == 0 and not db.commit(Put(done, today), when=lock):
-            raise Lost("another host has taken over the lock")
+        if code == 0 and not db.commit(Put(done_key, today), when=lock):
+            raise LeaseLost("another host has taken over the lock")
         return code
 
 
@@ -32,5 +32,5 @@ if len(sys.argv) < 3:
     sys.exit(__doc__)
 try:
     sys.exit(main(sys.argv[1], sys.argv[2:]))
-except Lost as error:
+except LeaseLost as error:
     sys.exit(f"The job may run again on another host: {error}")

@@ -9,7 +9,7 @@ with code 75 ("try again later") without running the command. The hosts' clocks 
 import subprocess
 import sys
 
-from kvorum import Busy, Client
+from kvorum import Client, WaitTimeout
 from kvorum.recipes import RateLimiter
 
 if len(sys.argv) < 5:
@@ -18,6 +18,6 @@ name, limit, seconds, *command = sys.argv[1:]
 with Client() as db:
     try:
         RateLimiter(db, f"rate/{name}", int(limit), per=float(seconds)).wait(timeout=0)
-    except Busy:
+    except WaitTimeout:
         sys.exit(75)
 sys.exit(subprocess.run(command).returncode)

@@ -15,17 +15,19 @@ import threading
 from kvorum import Client
 
 
-def run(db: Client, service: str, address: str, command: list[str]) -> int:
+def run_announced_server(db: Client, service: str, address: str, command: list[str]) -> int:
     with db.announce(f"service/{service}/{address}", address), subprocess.Popen(command) as server:
 
-        def end(*_: object) -> None:
+        def on_sigterm(*_: object) -> None:
             server.terminate()
 
-        signal.signal(signal.SIGTERM, end)  # the address is removed once the server has exited
+        signal.signal(
+            signal.SIGTERM, on_sigterm
+        )  # the address is removed once the server has exited
         return server.wait()
 
 
-def follow(db: Client, service: str) -> None:
+def watch_addresses(db: Client, service: str) -> None:
     changed = threading.Event()
     prefix = f"service/{service}/"
     with db.mirror(prefix=prefix, on_change=lambda change: changed.set()) as servers:
@@ -38,8 +40,8 @@ def follow(db: Client, service: str) -> None:
 with Client() as db:
     match sys.argv[1:]:
         case [service]:
-            follow(db, service)
+            watch_addresses(db, service)
         case [service, address, *command] if command:
-            sys.exit(run(db, service, address, command))
+            sys.exit(run_announced_server(db, service, address, command))
         case _:
             sys.exit(__doc__)

@@ -7,9 +7,9 @@ from kvorum.recipes import Semaphore
 
 with Client() as db:
     printer = db.lock("printer")  # all threads can share it, like a threading.Lock
-    scanners = Semaphore(db, "scanner", places=2)
+    scanners = Semaphore(db, "scanner", permits=2)
 
-    def copy(page: int) -> None:
+    def scan_and_print(page: int) -> None:
         with scanners.take(timeout=60):  # two at a time
             text = f"page {page}"
         printer.acquire()  # or: with printer
@@ -19,4 +19,4 @@ with Client() as db:
             printer.release()
 
     with ThreadPoolExecutor() as pool:
-        list(pool.map(copy, range(1, 6)))
+        list(pool.map(scan_and_print, range(1, 6)))

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, replace
 
-from kvorum import Client, Put, Unfit
+from kvorum import Client, InvalidValue, Put
 
 
 @dataclass(frozen=True)
@@ -18,12 +18,12 @@ with Client() as db:
     ada = users.get("ada", default=User("nobody"))
     users.commit(Put("ada", replace(ada.value, age=37)), when=ada)  # if nobody has changed it
 
-    with users.mirror() as known:
-        print(known["ada"].value)
+    with users.mirror() as mirror:
+        print(mirror["ada"].value)
 
     db.put("user/bob", "not JSON")
     for entry in users.range():
         try:
             print(entry.value.name)
-        except Unfit as error:
+        except InvalidValue as error:
             print(error)

@@ -10,21 +10,21 @@ another worker gets the job. After three attempts, the job is moved to a queue o
 import subprocess
 import sys
 
-from kvorum import Client, Lost
+from kvorum import Client, LeaseLost
 from kvorum.recipes import Queue
 
-ATTEMPTS = 3
+MAX_ATTEMPTS = 3
 
 
-def work(queue: Queue, failed: Queue, command: list[str]) -> None:
+def run_worker(queue: Queue, failed: Queue, command: list[str]) -> None:
     while True:
         try:
             with queue.take() as job:  # waits for a job
-                if job.attempt > ATTEMPTS:
+                if job.attempt > MAX_ATTEMPTS:
                     failed.put(job.value)
                 else:
                     subprocess.run([*command, job.text], check=True)
-        except (subprocess.CalledProcessError, Lost) as error:  # the job will run again
+        except (subprocess.CalledProcessError, LeaseLost) as error:  # the job will run again
             print(error, file=sys.stderr)
 
 
@@ -33,6 +33,6 @@ with Client() as db:
         case [name, "put", *jobs] if jobs:
             Queue(db, f"queue/{name}").put_many(jobs)
         case [name, "work", *command] if command:
-            work(Queue(db, f"queue/{name}"), Queue(db, f"failed/{name}"), command)
+            run_worker(Queue(db, f"queue/{name}"), Queue(db, f"failed/{name}"), command)
         case _:
             sys.exit(__doc__)

@@ -9,78 +9,98 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from fuzz.doors import DOORS
-from fuzz.faults import FAULTS, Fault
-from fuzz.hunt import Finding, Hunt
-from fuzz.world import Means, World, Worlds
-from kvorum.testing.processes import Template
+from fuzz.doors import TARGETS
+from fuzz.faults import MUTATIONS, Mutation
+from fuzz.hunt import Finding, FuzzRunner
+from fuzz.world import FixtureConfig, FixtureManager, FuzzFixture
+from kvorum.testing.processes import ForkServerClient
 
-WITHIN: Final = 60.0
+DETECTION_TIMEOUT_SECONDS: Final = 60.0
 """Seconds in which each has to be found."""
-MOST: Final = 20_000
-REPOSITORY: Final = Path(__file__).parents[1]
+MAX_REQUESTS: Final = 20_000
+REPO_ROOT: Final = Path(__file__).parents[1]
 
 
-class _Found(Exception):
+class _MutationDetected(Exception):
     """Once is enough."""
 
 
-def hunt_all(names: Sequence[str], seed: int | None, means: Means, folder: Path) -> int:
+def run_mutation_tests(
+    names: Sequence[str], seed: int | None, config: FixtureConfig, directory: Path
+) -> int:
     """Look for each with the ``seed``, or with its own if that is None. Returns 1 if one gets
     away."""
-    away = 0
-    for name in names or FAULTS:
-        fault = FAULTS[name]
-        used = fault.seed if seed is None else seed
-        finding, seconds = search(fault, used, means, folder / name)
-        how = f"found after {seconds:.0f} s: {finding.wrong.kind}" if finding else "NOT FOUND"
-        print(f"{name} (--door {fault.door} --seed {used}): {how}\n    {fault.what}", flush=True)
-        away += finding is None or seconds > WITHIN
-    return 1 if away else 0
+    missed = 0
+    for name in names or MUTATIONS:
+        mutation = MUTATIONS[name]
+        run_seed = mutation.seed if seed is None else seed
+        finding, seconds = detect_mutation(mutation, run_seed, config, directory / name)
+        result = (
+            f"found after {seconds:.0f} s: {finding.violation.kind}" if finding else "NOT FOUND"
+        )
+        print(
+            f"{name} (--door {mutation.target} --seed {run_seed}): {result}\n    {mutation.description}",
+            flush=True,
+        )
+        missed += finding is None or seconds > DETECTION_TIMEOUT_SECONDS
+    return 1 if missed else 0
 
 
-def search(
-    fault: Fault, seed: int, means: Means, folder: Path, *, seconds: float = WITHIN
+def detect_mutation(
+    mutation: Mutation,
+    seed: int,
+    config: FixtureConfig,
+    directory: Path,
+    *,
+    seconds: float = DETECTION_TIMEOUT_SECONDS,
 ) -> tuple[Finding | None, float]:
     """Return what shows the fault, and the seconds until it was first seen, which excludes its
-    confirmation on fresh members. There is nothing if time is over, or after `MOST` requests. What
+    confirmation on fresh members. There is nothing if time is over, or after `MAX_REQUESTS` requests. What
     members without the fault do as well does not count."""
-    door = DOORS[fault.door]
-    clean = Worlds(door.world, folder / "clean", means)
-    clean.fresh()  # files that take long to prepare are there from now on
-    template = _planted(fault)
-    planted = Worlds(
-        door.world, folder / "planted", means._replace(template=template, fault=fault.name)
+    target = TARGETS[mutation.target]
+    clean = FixtureManager(target.create_fixture, directory / "clean", config)
+    clean.create_fresh()  # files that take long to prepare are there from now on
+    forkserver = _start_mutated_forkserver(mutation)
+    mutated = FixtureManager(
+        target.create_fixture,
+        directory / "planted",
+        config._replace(forkserver=forkserver, mutation=mutation.name),
     )
-    found: list[Finding] = []
+    findings: list[Finding] = []
 
-    def tell(finding: Finding) -> None:
-        if finding.again and not any(_shows(clean.fresh(), finding) for _ in range(2)):
-            found.append(finding)
-            raise _Found
+    def on_finding(finding: Finding) -> None:
+        if finding.reproduced and not any(
+            _reproduces_finding(clean.create_fresh(), finding) for _ in range(2)
+        ):
+            findings.append(finding)
+            raise _MutationDetected
 
-    began = time.monotonic()
-    with suppress(_Found):
-        Hunt(door, seed, planted, tell, shrinking=0).go(MOST, began + seconds)
-    took = (found[0].seen_at if found else time.monotonic()) - began
-    planted.close()
+    started_at = time.monotonic()
+    with suppress(_MutationDetected):
+        FuzzRunner(target, seed, mutated, on_finding, shrink_timeout=0).run(
+            MAX_REQUESTS, started_at + seconds
+        )
+    elapsed = (findings[0].seen_at if findings else time.monotonic()) - started_at
+    mutated.close()
     clean.close()
-    template.close()
-    return (found[0] if found else None), took
+    forkserver.close()
+    return (findings[0] if findings else None), elapsed
 
 
-def _planted(fault: Fault) -> Template:
+def _start_mutated_forkserver(mutation: Mutation) -> ForkServerClient:
     """It runs from source: what is compiled cannot be changed."""
-    before = dict(os.environ)
-    paths = (str(REPOSITORY), os.environ.get("PYTHONPATH", ""))
+    saved_environ = dict(os.environ)
+    paths = (str(REPO_ROOT), os.environ.get("PYTHONPATH", ""))
     os.environ.update(PYTHONPATH=os.pathsep.join(filter(None, paths)), KVORUM_PLAIN="1")
     try:
-        return Template(("fuzz.planted", fault.name))
+        return ForkServerClient(("fuzz.planted", mutation.name))
     finally:
         os.environ.clear()
-        os.environ.update(before)
+        os.environ.update(saved_environ)
 
 
-def _shows(world: World, finding: Finding) -> bool:
-    wrongs = [world.put(case) for case in finding.cases]
-    return any(wrong is not None and wrong[:2] == finding.wrong[:2] for wrong in wrongs)
+def _reproduces_finding(fixture: FuzzFixture, finding: Finding) -> bool:
+    violations = [fixture.run_case(case) for case in finding.cases]
+    return any(
+        violation is not None and violation[:2] == finding.violation[:2] for violation in violations
+    )

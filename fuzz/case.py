@@ -8,66 +8,66 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from fuzz.servers import Server
 
-WAITS: Final = "an honest client waits"
-DIFFERS: Final = "another answer"
-REFUSED: Final = "an honest client is refused"
-SILENT: Final = "a member does not answer"
+CANARY_DELAYED: Final = "an honest client waits"
+RESPONSES_DIFFER: Final = "another answer"
+CANARY_REJECTED: Final = "an honest client is refused"
+MEMBER_UNRESPONSIVE: Final = "a member does not answer"
 
 
-_PATH: Final = re.compile(r"/[\w./]+")
+_PATH_PATTERN: Final = re.compile(r"/[\w./]+")
 
 
-class Wrong(NamedTuple):
-    """Something that must not be. Two of the same ``kind`` and ``sign`` count as one fault."""
+class Violation(NamedTuple):
+    """Something that must not be. Two of the same ``kind`` and ``signature`` count as one fault."""
 
     kind: str
-    sign: str
-    text: str
+    signature: str
+    details: str
 
 
-def asked(case: Case) -> str:
+def get_request_path(case: FuzzCase) -> str:
     """Return the method or the page that a case is about; empty if there is none. The same fault at
     two of them counts as two."""
-    found = _PATH.search(case.what)
-    return found[0] if found else ""
+    match = _PATH_PATTERN.search(case.description)
+    return match[0] if match else ""
 
 
-class Case(Protocol):
+class FuzzCase(Protocol):
     """One request, or whatever else a client can do with a connection."""
 
     @property
-    def what(self) -> str:
+    def description(self) -> str:
         """In a few words."""
         ...
 
-    def ask(self, server: Server) -> Any:
+    def run(self, server: Server) -> Any:
         """Do it, and return what is to be compared."""
         ...
 
-    def differs(self, theirs: Any, ours: Any) -> str:
+    def describe_mismatch(self, expected: Any, actual: Any) -> str:
         """How our answer differs from etcd's in a way that nobody wants; empty if it does not."""
         ...
 
-    def program(self) -> str:
+    def format_reproducer(self) -> str:
         """The same as a program, for a test or a shell."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
-class Visit:
+class MultiStepCase:
     """What a client does, one thing after the other."""
 
-    steps: tuple[Case, ...]
+    steps: tuple[FuzzCase, ...]
 
     @property
-    def what(self) -> str:
-        return ", then ".join(step.what for step in self.steps)
+    def description(self) -> str:
+        return ", then ".join(step.description for step in self.steps)
 
-    def ask(self, server: Server) -> Any:
-        return [step.ask(server) for step in self.steps]
+    def run(self, server: Server) -> Any:
+        return [step.run(server) for step in self.steps]
 
-    def differs(self, theirs: Any, ours: Any) -> str:
+    def describe_mismatch(self, expected: Any, actual: Any) -> str:
         return ""
 
-    def program(self) -> str:
-        return "\n".join(step.program() for step in self.steps)
+    def format_reproducer(self) -> str:
+        return "\n".join(step.format_reproducer() for step in self.steps)

@@ -5,16 +5,16 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Protocol
 
-from fuzz.case import Case
-from fuzz.chance import Chance
-from fuzz.world import Means, World
+from fuzz.case import FuzzCase
+from fuzz.chance import ChoiceSource
+from fuzz.world import FixtureConfig, FuzzFixture
 
 
-class Door(Protocol):
+class FuzzTarget(Protocol):
     """A way in: makes up requests for a world of its own kind."""
 
     name: str
 
-    def world(self, folder: Path, means: Means) -> World: ...
+    def create_fixture(self, directory: Path, config: FixtureConfig) -> FuzzFixture: ...
 
-    def make(self, chance: Chance) -> Case: ...
+    def generate_case(self, choices: ChoiceSource) -> FuzzCase: ...

@@ -6,12 +6,12 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-from fuzz.case import Case, Visit, Wrong
-from fuzz.guarded import log_in, set_up
-from fuzz.interesting import LARGE, MANY
-from fuzz.pair import Pair
-from fuzz.prepared import TOGETHER, member_in, once, puts
-from fuzz.world import Means
+from fuzz.case import FuzzCase, MultiStepCase, Violation
+from fuzz.guarded import log_in_users, set_up_auth
+from fuzz.interesting import LARGE_PREFIX, MANY_PREFIX
+from fuzz.pair import ServerPairFixture
+from fuzz.prepared import PUTS_PER_TXN, build_put_txns, cache_directory, run_member
+from fuzz.world import FixtureConfig
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import insightpb
 from tests.harness.wait import wait_for
@@ -20,57 +20,64 @@ TXN: Final = "/etcdserverpb.KV/Txn"
 COMPACT: Final = "/etcdserverpb.KV/Compact"
 SPACE: Final = "/insightpb.Insight/Space"
 
-KEYS: Final = 60_000
-VALUES: Final = 100
-USED: Final = 1_000
+SMALL_KEY_COUNT: Final = 60_000
+LARGE_VALUE_COUNT: Final = 100
+WARMUP_REQUESTS: Final = 1_000
 """Requests since the member has started: it remembers some of each kind."""
 
 
-class Filled(Pair):
+class PopulatedMemberFixture(ServerPairFixture):
     """There is no etcd beside it: what counts is whether others are served meanwhile. Every request
     counts as slow, so that it is logged."""
 
-    def __init__(self, folder: Path, means: Means, **settings: object) -> None:
-        shutil.copytree(_prepared() / "data", folder / "kvorum" / "data")
+    def __init__(self, directory: Path, config: FixtureConfig, **settings: object) -> None:
+        shutil.copytree(_build_populated_data_dir() / "data", directory / "kvorum" / "data")
         super().__init__(
-            folder,
-            means._replace(reference=None, patience=means.patience / 2),
+            directory,
+            config._replace(etcd_path=None, max_latency=config.max_latency / 2),
             warning_unary_request_duration=0.001,
             log_level="warn",
             **settings,
         )
-        log_in(self.ours)
-        token = [("token", self.ours.tokens["root"])]
+        log_in_users(self.kvorum)
+        token = [("token", self.kvorum.tokens["root"])]
         # Ten keys and more at once are an event to remember, if they are below another name.
-        used = [txn for number in range(USED) for txn in puts(b"%d/" % number, 10, 10)]
-        self.ours.client.at_once(TXN, used, metadata=token)
+        warmup = [
+            txn
+            for number in range(WARMUP_REQUESTS)
+            for txn in build_put_txns(b"%d/" % number, 10, 10)
+        ]
+        self.kvorum.client.call_concurrently(TXN, warmup, metadata=token)
         # A member counts what it stores some seconds after its start, or when it is asked.
-        wait_for(lambda: self._space(token).counted, "the first count")
+        wait_for(lambda: self._fetch_space_usage(token).counted, "the first count")
 
-    def _space(self, token: list[tuple[str, str]]) -> insightpb.SpaceResponse:
-        reply = self.ours.client.raw(SPACE, b"", metadata=token)
+    def _fetch_space_usage(self, token: list[tuple[str, str]]) -> insightpb.SpaceResponse:
+        reply = self.kvorum.client.call_raw(SPACE, b"", metadata=token)
         return insightpb.SpaceResponse.FromString(reply.body)
 
-    def put(self, case: Case) -> Wrong | None:
+    def run_case(self, case: FuzzCase) -> Violation | None:
         """Do one step after the other."""
-        assert isinstance(case, Visit)
+        assert isinstance(case, MultiStepCase)
         for step in case.steps:
-            wrong = super().put(step)
-            if wrong is not None:
-                return wrong
+            violation = super().run_case(step)
+            if violation is not None:
+                return violation
         return None
 
-    def usable(self) -> bool:
-        return not self.ours.ended()
+    def is_usable(self) -> bool:
+        return not self.kvorum.get_failure()
 
 
-@once
-def _prepared(folder: Path) -> None:
+@cache_directory
+def _build_populated_data_dir(directory: Path) -> None:
     """Fill a database."""
-    with member_in(folder, "--snapshot-count=100") as client:
-        for some in (puts(MANY, KEYS, TOGETHER), puts(LARGE, VALUES, 1, b"v" * 1_000_000)):
-            assert all(reply.ok for reply in client.at_once(TXN, list(some)))
+    with run_member(directory, "--snapshot-count=100") as client:
+        for requests in (
+            build_put_txns(MANY_PREFIX, SMALL_KEY_COUNT, PUTS_PER_TXN),
+            build_put_txns(LARGE_PREFIX, LARGE_VALUE_COUNT, 1, b"v" * 1_000_000),
+        ):
+            assert all(reply.ok for reply in client.call_concurrently(TXN, list(requests)))
         # A compaction also writes the index, which the copies then need not make again.
         request = pb.CompactionRequest(revision=2, physical=True)
-        assert client.raw(COMPACT, request.SerializeToString()).ok
-        set_up(client)
+        assert client.call_raw(COMPACT, request.SerializeToString()).ok
+        set_up_auth(client)

@@ -11,56 +11,62 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from fuzz.case import REFUSED, WAITS, Case, Wrong, asked
-from fuzz.filled import Filled
-from fuzz.servers import Honest, Kvorum
-from fuzz.world import Means
-from kvorum.common.config.server import DEFAULT_MEMORY_BUDGET
+from fuzz.case import CANARY_DELAYED, CANARY_REJECTED, FuzzCase, Violation, get_request_path
+from fuzz.filled import PopulatedMemberFixture
+from fuzz.servers import CanaryClient, KvorumServer
+from fuzz.world import FixtureConfig
+from kvorum.common.config.server import DEFAULT_MEMORY_BUDGET_BYTES
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.process import anonymous_bytes
+from kvorum.common.process import read_anonymous_memory_bytes
 from tests.e2e.auth.cases import PASSWORD
 from tests.harness.ports import free_port
-from tests.harness.rpc import Client
+from tests.harness.rpc import GrpcClient
 
 SLACK_BYTES: Final = 100_000_000
 """How far a process may grow beyond its budget during a flood, and stay grown after it."""
-RETURN_SECONDS: Final = 10.0
+RELEASE_TIMEOUT_SECONDS: Final = 10.0
 """How long it may take to return the rest."""
 FEW_CONNECTIONS: Final = 3
-CROWD_PATIENCE: Final = 8
+MANY_CONNECTIONS_LATENCY_FACTOR: Final = 8
 """Clients take turns, so beside more connections, one may wait this many times as long."""
-SAMPLE_SECONDS: Final = 0.01
-LOGIN_SECONDS: Final = 0.1
+SAMPLE_INTERVAL_SECONDS: Final = 0.01
+LOGIN_INTERVAL_SECONDS: Final = 0.1
 """The time between two logins of a well-behaved user."""
-LOGIN_TIMEOUT: Final = 5.0
+LOGIN_TIMEOUT_SECONDS: Final = 5.0
 """Seconds for such a login. It may have to wait for one of each other connection."""
-UNTIMED_LOGIN_TIMEOUT: Final = 120.0
+UNTIMED_LOGIN_TIMEOUT_SECONDS: Final = 120.0
 """The same, in a run that does not judge waiting times because the machine is busy."""
 
-KEPT: Final = "memory is not returned"
+MEMORY_RETAINED: Final = "memory is not returned"
 
 _AUTHENTICATE: Final = "/etcdserverpb.Auth/Authenticate"
-_LOGIN: Final = pb.AuthenticateRequest(name="one", password=PASSWORD).SerializeToString()
+_LOGIN_REQUEST: Final = pb.AuthenticateRequest(name="one", password=PASSWORD).SerializeToString()
 
 
-class Proxy:
+class GrpcProxyProcess:
     """A gRPC proxy with a namespace. It has what a flood needs of a `Server`."""
 
-    def __init__(self, member: Kvorum, folder: Path, means: Means) -> None:
+    def __init__(self, member: KvorumServer, directory: Path, config: FixtureConfig) -> None:
         self.port, self.tokens = free_port(), member.tokens
-        self._log = folder / "proxy.log"
+        self._log = directory / "proxy.log"
         flags = [f"--endpoints=127.0.0.1:{member.port}", f"--listen-addr=127.0.0.1:{self.port}"]
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
-                [*means.program("kvorum"), "grpc-proxy", "start", *flags, "--namespace=large"],
+                [
+                    *config.build_command("kvorum"),
+                    "grpc-proxy",
+                    "start",
+                    *flags,
+                    "--namespace=large",
+                ],
                 stdin=subprocess.DEVNULL,
                 stderr=log,
-                env={**os.environ, "KVORUM_PLAIN": "1"} if means.fault else None,
+                env={**os.environ, "KVORUM_PLAIN": "1"} if config.mutation else None,
             )
         self.pid = self._process.pid
-        self.client = Client(f"127.0.0.1:{self.port}").wait_connected()
+        self.client = GrpcClient(f"127.0.0.1:{self.port}").wait_connected()
 
-    def ended(self) -> str:
+    def get_failure(self) -> str:
         """Return why it has ended or failed; empty if it has not."""
         log = self._log.read_text("utf-8", "replace")
         failed = self._process.poll() is not None or '"level":"error"' in log
@@ -72,100 +78,123 @@ class Proxy:
         self._process.wait()
 
 
-class Flooded(Filled):
+class MemberFloodFixture(PopulatedMemberFixture):
     """Floods go to ``target``. Every process must stay within its memory budget."""
 
-    def __init__(self, folder: Path, means: Means) -> None:
+    def __init__(self, directory: Path, config: FixtureConfig) -> None:
         # Logins of unknown users take long enough to form a queue.
-        super().__init__(folder, means, bcrypt_cost=7)
-        self._patience = means.patience / 2  # as for any filled member
-        self.target: Any = self.ours
-        reply = self.ours.client.raw(_AUTHENTICATE, _LOGIN)
-        self.ours.cluster_id = pb.AuthenticateResponse.FromString(reply.body).header.cluster_id
-        self._before = {"the member": (self.ours.pid, anonymous_bytes(self.ours.pid))}
-        self._kept: dict[str, int] = {}
-        self._is_spoiled = False
+        super().__init__(directory, config, bcrypt_cost=7)
+        self._max_latency = config.max_latency / 2  # as for any filled member
+        self.target: Any = self.kvorum
+        reply = self.kvorum.client.call_raw(_AUTHENTICATE, _LOGIN_REQUEST)
+        self.kvorum.cluster_id = pb.AuthenticateResponse.FromString(reply.body).header.cluster_id
+        self._baselines = {
+            "the member": (self.kvorum.pid, read_anonymous_memory_bytes(self.kvorum.pid))
+        }
+        self._retained: dict[str, int] = {}
+        self._had_violation = False
 
-    def put(self, case: Case) -> Wrong | None:
-        wrong = self._flood(case)
+    def run_case(self, case: FuzzCase) -> Violation | None:
+        violation = self._run_flood(case)
         # Python cannot return a megabyte in which a single object has survived, but reuses it. So
         # memory counts as lost only if the same flood takes as much again.
-        if wrong is not None and wrong.kind == KEPT:
-            self._kept = self._growth()
-            wrong = self._flood(case)
-        self._is_spoiled = wrong is not None
-        return wrong
+        if violation is not None and violation.kind == MEMORY_RETAINED:
+            self._retained = self._measure_memory_growth()
+            violation = self._run_flood(case)
+        self._had_violation = violation is not None
+        return violation
 
-    def _flood(self, case: Case) -> Wrong | None:
-        peaks = dict.fromkeys(self._before, 0)
+    def _run_flood(self, case: FuzzCase) -> Violation | None:
+        peaks = dict.fromkeys(self._baselines, 0)
         with ThreadPoolExecutor(2) as pool:
-            flood = pool.submit(case.ask, self.target)
-            logins = pool.submit(self._log_in_until, flood)
+            flood = pool.submit(case.run, self.target)
+            logins = pool.submit(self._log_in_during_flood, flood)
             while not logins.done():
-                for name, grown in (self._growth() | self._helpers()).items():
-                    peaks[name] = max(peaks.get(name, 0), grown)
-                time.sleep(SAMPLE_SECONDS)
+                for name, growth in (
+                    self._measure_memory_growth() | self._measure_child_memory()
+                ).items():
+                    peaks[name] = max(peaks.get(name, 0), growth)
+                time.sleep(SAMPLE_INTERVAL_SECONDS)
             flood.result()
-        return self._judge(case, peaks, logins.result())
+        return self._find_violation(case, peaks, logins.result())
 
-    def _log_in_until(self, flood: Any) -> str:
+    def _log_in_during_flood(self, flood: Any) -> str:
         """Log in repeatedly until the flood is over. Return the first error, if any."""
         error = ""
-        timeout = LOGIN_TIMEOUT if math.isfinite(self._patience) else UNTIMED_LOGIN_TIMEOUT
+        timeout = (
+            LOGIN_TIMEOUT_SECONDS
+            if math.isfinite(self._max_latency)
+            else UNTIMED_LOGIN_TIMEOUT_SECONDS
+        )
         while True:
             is_last = flood.done()
-            reply = self.target.client.raw(_AUTHENTICATE, _LOGIN, timeout=timeout)
+            reply = self.target.client.call_raw(_AUTHENTICATE, _LOGIN_REQUEST, timeout=timeout)
             error = error or ("" if reply.ok else reply.details)
             if is_last:
                 return error
-            time.sleep(LOGIN_SECONDS)
+            time.sleep(LOGIN_INTERVAL_SECONDS)
 
-    def _growth(self) -> dict[str, int]:
-        return {name: anonymous_bytes(pid) - size for name, (pid, size) in self._before.items()}
+    def _measure_memory_growth(self) -> dict[str, int]:
+        return {
+            name: read_anonymous_memory_bytes(pid) - size
+            for name, (pid, size) in self._baselines.items()
+        }
 
-    def _helpers(self) -> dict[str, int]:
+    def _measure_child_memory(self) -> dict[str, int]:
         """Return the memory of the member's child processes, such as the sidecar."""
         children: list[str] = []
         with suppress(OSError):  # a thread has just ended
-            for thread in Path(f"/proc/{self.ours.pid}/task").iterdir():
+            for thread in Path(f"/proc/{self.kvorum.pid}/task").iterdir():
                 children += (thread / "children").read_text().split()
-        return {"its helpers": sum(anonymous_bytes(int(pid)) for pid in children)}
+        return {"its helpers": sum(read_anonymous_memory_bytes(int(pid)) for pid in children)}
 
-    def _not_returned(self) -> dict[str, int]:
-        growth = self._growth().items()
-        return {name: size for name, size in growth if size > self._kept.get(name, 0) + SLACK_BYTES}
+    def _measure_retained_memory(self) -> dict[str, int]:
+        growth = self._measure_memory_growth().items()
+        return {
+            name: size for name, size in growth if size > self._retained.get(name, 0) + SLACK_BYTES
+        }
 
-    def _judge(self, case: Any, peaks: dict[str, int], refusal: str) -> Wrong | None:
-        path = asked(case)
-        if ended := self.ours.ended() or self.target.ended():
-            return Wrong("the member ends", "", ended)
+    def _find_violation(
+        self, case: Any, peaks: dict[str, int], login_error: str
+    ) -> Violation | None:
+        path = get_request_path(case)
+        if failure := self.kvorum.get_failure() or self.target.get_failure():
+            return Violation("the member ends", "", failure)
         for name, peak in peaks.items():
-            if peak > DEFAULT_MEMORY_BUDGET + SLACK_BYTES:
-                return Wrong("memory exceeds the budget", path, f"{name}: {peak >> 20} MiB more")
-        deadline = time.monotonic() + RETURN_SECONDS
-        while kept := self._not_returned():
+            if peak > DEFAULT_MEMORY_BUDGET_BYTES + SLACK_BYTES:
+                return Violation(
+                    "memory exceeds the budget", path, f"{name}: {peak >> 20} MiB more"
+                )
+        deadline = time.monotonic() + RELEASE_TIMEOUT_SECONDS
+        while retained := self._measure_retained_memory():
             if time.monotonic() > deadline:
-                text = ", ".join(f"{name}: {size >> 20} MiB more" for name, size in kept.items())
-                return Wrong(KEPT, path, text)
-            time.sleep(SAMPLE_SECONDS)
-        patience = self._patience * (CROWD_PATIENCE if case.connections > FEW_CONNECTIONS else 1)
-        if (waited := self._honest.waited()) > patience:
-            return Wrong(WAITS, path, f"over {patience} s: {waited:.2f} s")
-        return Wrong(REFUSED, path, refusal) if refusal else None
+                text = ", ".join(
+                    f"{name}: {size >> 20} MiB more" for name, size in retained.items()
+                )
+                return Violation(MEMORY_RETAINED, path, text)
+            time.sleep(SAMPLE_INTERVAL_SECONDS)
+        max_latency = self._max_latency * (
+            MANY_CONNECTIONS_LATENCY_FACTOR if case.connections > FEW_CONNECTIONS else 1
+        )
+        if (latency := self._canary.pop_max_latency()) > max_latency:
+            return Violation(CANARY_DELAYED, path, f"over {max_latency} s: {latency:.2f} s")
+        return Violation(CANARY_REJECTED, path, login_error) if login_error else None
 
-    def usable(self) -> bool:
-        return not self._is_spoiled
+    def is_usable(self) -> bool:
+        return not self._had_violation
 
 
-class FloodedProxy(Flooded):
+class ProxyFloodFixture(MemberFloodFixture):
     """Floods and the well-behaved clients go through a proxy."""
 
-    def __init__(self, folder: Path, means: Means) -> None:
-        super().__init__(folder, means)
-        self.target = proxy = Proxy(self.ours, folder, means)
-        self._before["the proxy"] = proxy.pid, anonymous_bytes(proxy.pid)
-        self._honest.close()
-        self._honest = Honest(proxy.port, (proxy.pid, self.ours.pid), folder / "notes", "/health")
+    def __init__(self, directory: Path, config: FixtureConfig) -> None:
+        super().__init__(directory, config)
+        self.target = proxy = GrpcProxyProcess(self.kvorum, directory, config)
+        self._baselines["the proxy"] = proxy.pid, read_anonymous_memory_bytes(proxy.pid)
+        self._canary.close()
+        self._canary = CanaryClient(
+            proxy.port, (proxy.pid, self.kvorum.pid), directory / "notes", "/health"
+        )
 
     def close(self) -> None:
         self.target.close()

@@ -5,52 +5,52 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, Final
 
-from fuzz.pair import Pair
+from fuzz.pair import ServerPairFixture
 from fuzz.servers import Server
-from fuzz.world import Means
+from fuzz.world import FixtureConfig
 from kvorum.common.pb import authpb
 from kvorum.member.api.methods import METHODS
-from tests.e2e.auth.cases import GRANTS, PASSWORD, USERS
+from tests.e2e.auth.cases import PASSWORD, USER_PERMISSIONS, USERS
 
-AUTH: Final = "/etcdserverpb.Auth/"
+AUTH_SERVICE: Final = "/etcdserverpb.Auth/"
 
 
-class Guarded(Pair):
+class AuthServerPairFixture(ServerPairFixture):
     """The users are those of the tests for permissions; each server knows its own tokens."""
 
-    def __init__(self, folder: Path, means: Means, **settings: object) -> None:
-        super().__init__(folder, means, **settings)
-        for server in self._both:
-            set_up(server.client)
-            log_in(server)
+    def __init__(self, directory: Path, config: FixtureConfig, **settings: object) -> None:
+        super().__init__(directory, config, **settings)
+        for server in self._servers:
+            set_up_auth(server.client)
+            log_in_users(server)
 
 
-def set_up(client: Any) -> None:
+def set_up_auth(client: Any) -> None:
     """Create the users and what they may do."""
 
-    def admin(method: str, **fields: Any) -> None:
-        _auth(client, method, **fields)
+    def call_admin_rpc(method: str, **fields: Any) -> None:
+        _call_auth_rpc(client, method, **fields)
 
     for name in USERS:
-        admin("UserAdd", name=name, password=PASSWORD, options=authpb.UserAddOptions())
-    admin("UserGrantRole", user="root", role="root")
-    for name, (kind, key, end) in GRANTS.items():
+        call_admin_rpc("UserAdd", name=name, password=PASSWORD, options=authpb.UserAddOptions())
+    call_admin_rpc("UserGrantRole", user="root", role="root")
+    for name, (kind, key, end) in USER_PERMISSIONS.items():
         permission = authpb.Permission(permType=kind, key=key, range_end=end)
-        admin("RoleAdd", name=name)
-        admin("RoleGrantPermission", name=name, perm=permission)
-        admin("UserGrantRole", user=name, role=name)
-    admin("AuthEnable")
+        call_admin_rpc("RoleAdd", name=name)
+        call_admin_rpc("RoleGrantPermission", name=name, perm=permission)
+        call_admin_rpc("UserGrantRole", user=name, role=name)
+    call_admin_rpc("AuthEnable")
 
 
-def log_in(server: Server) -> None:
+def log_in_users(server: Server) -> None:
     """Get the tokens of the users."""
     for name in USERS:
-        reply = _auth(server.client, "Authenticate", name=name, password=PASSWORD)
+        reply = _call_auth_rpc(server.client, "Authenticate", name=name, password=PASSWORD)
         server.tokens[name] = reply.token
 
 
-def _auth(client: Any, method: str, **fields: Any) -> Any:
-    rpc = METHODS[AUTH + method]
-    reply = client.raw(rpc.path, rpc.request(**fields).SerializeToString())
+def _call_auth_rpc(client: Any, method: str, **fields: Any) -> Any:
+    rpc = METHODS[AUTH_SERVICE + method]
+    reply = client.call_raw(rpc.path, rpc.request(**fields).SerializeToString())
     assert reply.ok, (method, fields, reply)
     return rpc.response.FromString(reply.body)

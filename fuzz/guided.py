@@ -19,7 +19,7 @@ def main() -> None:
     if len(sys.argv) < 2 or sys.argv[1] not in PARSERS:
         sys.exit(f"which parser? {', '.join(PARSERS)}")
     parser = PARSERS[sys.argv.pop(1)]
-    atheris.Setup(sys.argv, parser.try_on)
+    atheris.Setup(sys.argv, parser.run_input)
     atheris.Fuzz()
 
 

@@ -8,19 +8,26 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from fuzz.case import DIFFERS, REFUSED, SILENT, WAITS, Case, Wrong
-from fuzz.chance import Chance
-from fuzz.door import Door
-from fuzz.shrink import SECONDS, Row, shrink
-from fuzz.world import World, Worlds
-from tests.interop.differential.shrink import shrink as shrink_steps
+from fuzz.case import (
+    CANARY_DELAYED,
+    CANARY_REJECTED,
+    MEMBER_UNRESPONSIVE,
+    RESPONSES_DIFFER,
+    FuzzCase,
+    Violation,
+)
+from fuzz.chance import ChoiceSource
+from fuzz.door import FuzzTarget
+from fuzz.shrink import SHRINK_TIMEOUT_SECONDS, ChoiceSequence, shrink_choices
+from fuzz.world import FixtureManager, FuzzFixture
+from tests.interop.differential.shrink import shrink_failing_sequence as shrink_steps
 
-ENDLESS: Final = 10**9
-EPISODE: Final = 1000
+UNLIMITED: Final = 10**9
+REQUESTS_PER_EPISODE: Final = 1000
 """Requests between two fresh starts."""
-MAYBE_CHANCE: Final = (WAITS, REFUSED, DIFFERS, SILENT)
+FLAKY_KINDS: Final = (CANARY_DELAYED, CANARY_REJECTED, RESPONSES_DIFFER, MEMBER_UNRESPONSIVE)
 """What counts only if it is seen twice: the machine may have been busy, or a lease's time over."""
-TRIES: Final = 12
+MAX_STEP_SHRINK_ATTEMPTS: Final = 12
 """For finding out which earlier requests it takes."""
 
 
@@ -28,118 +35,145 @@ TRIES: Final = 12
 class Finding:
     """What went wrong, and the least that shows it."""
 
-    door: str
+    target: str
     seed: int
     number: int
-    wrong: Wrong
-    cases: list[Case]
-    again: bool
+    violation: Violation
+    cases: list[FuzzCase]
+    reproduced: bool
     """Whether it was seen a second time, on fresh servers."""
     seen_at: float
     """When it was first seen, on the monotonic clock."""
 
     def __str__(self) -> str:
-        lines = [f"--seed {self.seed} --door {self.door}, request {self.number}: {self.wrong.kind}"]
-        lines += [self.wrong.text, *(case.program() for case in self.cases)]
-        return "\n".join(lines if self.again else [*lines, "(seen once, and not again)"])
+        lines = [
+            f"--seed {self.seed} --door {self.target}, request {self.number}: {self.violation.kind}"
+        ]
+        lines += [self.violation.details, *(case.format_reproducer() for case in self.cases)]
+        return "\n".join(lines if self.reproduced else [*lines, "(seen once, and not again)"])
 
 
 @dataclass(slots=True)
-class Hunt:
+class FuzzRunner:
     """One door under one seed."""
 
-    door: Door
+    target: FuzzTarget
     seed: int
-    worlds: Worlds
-    tell: Callable[[Finding], None]
-    shrinking: float = SECONDS
+    fixtures: FixtureManager
+    on_finding: Callable[[Finding], None]
+    shrink_timeout: float = SHRINK_TIMEOUT_SECONDS
     """For how long a finding's last request is made simpler."""
-    known: set[tuple[str, str]] = field(default_factory=set)
-    done: int = 0
+    seen_signatures: set[tuple[str, str]] = field(default_factory=set)
+    request_count: int = 0
 
-    def go(self, count: int, until: float = float("inf")) -> None:
+    def run(self, count: int, deadline: float = float("inf")) -> None:
         """So many requests, if there is time for them."""
-        while self.done < count and time.monotonic() < until:
-            self._episode(min(EPISODE, count - self.done), until)
+        while self.request_count < count and time.monotonic() < deadline:
+            self._run_episode(min(REQUESTS_PER_EPISODE, count - self.request_count), deadline)
 
-    def _episode(self, count: int, until: float) -> None:
-        world, rows = self.worlds.fresh(), []
-        for row, case in self._cases(count):
-            rows.append(row)
-            wrong = world.put(case)
-            if wrong is not None and self._is_new(wrong):
-                self._explain_all([(wrong, rows)])
+    def _run_episode(self, count: int, deadline: float) -> None:
+        fixture, sequences = self.fixtures.create_fresh(), []
+        for sequence, case in self._generate_cases(count):
+            sequences.append(sequence)
+            violation = fixture.run_case(case)
+            if violation is not None and self._record_if_new(violation):
+                self._shrink_and_report([(violation, sequences)])
                 return
-            if (wrong is not None and not world.usable()) or time.monotonic() > until:
+            if (violation is not None and not fixture.is_usable()) or time.monotonic() > deadline:
                 return
 
-    def _explain_all(self, seen: list[tuple[Wrong, list[Row]]]) -> None:
+    def _shrink_and_report(self, pending: list[tuple[Violation, list[ChoiceSequence]]]) -> None:
         """Tell of a fault, and of others that show while it is made small."""
-        for wrong, rows in seen:
-            trial = _Trial(self.door, self.worlds, wrong)
-            finding = self._explained(trial, rows)
-            if finding.again or wrong.kind not in MAYBE_CHANCE:
-                self.tell(finding)
-            seen += [other for other in trial.others if self._is_new(other[0])]
+        for violation, sequences in pending:
+            reproducer = _ViolationReproducer(self.target, self.fixtures, violation)
+            finding = self._shrink_finding(reproducer, sequences)
+            if finding.reproduced or violation.kind not in FLAKY_KINDS:
+                self.on_finding(finding)
+            pending += [
+                other for other in reproducer.other_violations if self._record_if_new(other[0])
+            ]
 
-    def _cases(self, count: int) -> Iterator[tuple[Row, Case]]:
+    def _generate_cases(self, count: int) -> Iterator[tuple[ChoiceSequence, FuzzCase]]:
         for _ in range(count):
-            chance = Chance(random.Random(f"{self.seed} {self.door.name} {self.done}"))
-            case = self.door.make(chance)
-            self.done += 1
-            yield chance.drawn, case
+            choices = ChoiceSource(
+                random.Random(f"{self.seed} {self.target.name} {self.request_count}")
+            )
+            case = self.target.generate_case(choices)
+            self.request_count += 1
+            yield choices.drawn, case
 
-    def _is_new(self, wrong: Wrong) -> bool:
-        sort = wrong.kind, wrong.sign
-        if sort in self.known:
+    def _record_if_new(self, violation: Violation) -> bool:
+        key = violation.kind, violation.signature
+        if key in self.seen_signatures:
             return False
-        self.known.add(sort)
+        self.seen_signatures.add(key)
         return True
 
-    def _explained(self, trial: _Trial, rows: list[Row]) -> Finding:
+    def _shrink_finding(
+        self, reproducer: _ViolationReproducer, sequences: list[ChoiceSequence]
+    ) -> Finding:
         """The same with fewer requests, the last of them as simple as can be."""
-        again, seen_at = True, time.monotonic()
-        if trial.shows(rows[-1:]):
-            rows = rows[-1:]
-        elif trial.shows(rows):
-            rows = shrink_steps(rows, trial.shows, TRIES)
+        reproduced, seen_at = True, time.monotonic()
+        if reproducer.can_reproduce(sequences[-1:]):
+            sequences = sequences[-1:]
+        elif reproducer.can_reproduce(sequences):
+            sequences = shrink_steps(sequences, reproducer.can_reproduce, MAX_STEP_SHRINK_ATTEMPTS)
         else:
-            rows, again = rows[-1:], False
-        if again:
-            *before, last = rows
-            rows = [*before, shrink(last, lambda row: trial.shows([*before, row]), self.shrinking)]
-        cases = [self.door.make(Chance(given=row)) for row in rows]
-        return Finding(self.door.name, self.seed, self.done - 1, trial.wrong, cases, again, seen_at)
+            sequences, reproduced = sequences[-1:], False
+        if reproduced:
+            *before, last = sequences
+            sequences = [
+                *before,
+                shrink_choices(
+                    last,
+                    lambda sequence: reproducer.can_reproduce([*before, sequence]),
+                    self.shrink_timeout,
+                ),
+            ]
+        cases = [self.target.generate_case(ChoiceSource(replay=sequence)) for sequence in sequences]
+        return Finding(
+            self.target.name,
+            self.seed,
+            self.request_count - 1,
+            reproducer.violation,
+            cases,
+            reproduced,
+            seen_at,
+        )
 
 
-class _Trial:
+class _ViolationReproducer:
     """Whether requests show the same fault on servers that have seen nothing bad."""
 
-    def __init__(self, door: Door, worlds: Worlds, wrong: Wrong) -> None:
-        self._door = door
-        self._worlds = worlds
-        self.wrong = wrong
-        self.others: list[tuple[Wrong, list[Row]]] = []
-        self._world: World | None = None
+    def __init__(self, target: FuzzTarget, fixtures: FixtureManager, violation: Violation) -> None:
+        self._target = target
+        self._fixtures = fixtures
+        self.violation = violation
+        self.other_violations: list[tuple[Violation, list[ChoiceSequence]]] = []
+        self._fixture: FuzzFixture | None = None
 
-    def shows(self, rows: list[Row]) -> bool:
+    def can_reproduce(self, sequences: list[ChoiceSequence]) -> bool:
         """On the servers that were used for the last trial, and if it does, on fresh ones, too:
         the trials before may have left something behind."""
-        if self._world is not None and len(rows) == 1 and not self._once(self._world, rows):
+        if (
+            self._fixture is not None
+            and len(sequences) == 1
+            and not self._replay_once(self._fixture, sequences)
+        ):
             return False
-        self._world = self._worlds.fresh()
-        return self._once(self._world, rows)
+        self._fixture = self._fixtures.create_fresh()
+        return self._replay_once(self._fixture, sequences)
 
-    def _once(self, world: World, rows: list[Row]) -> bool:
-        for row in rows:
-            wrong = world.put(self._door.make(Chance(given=row)))
-            if wrong is not None:
+    def _replay_once(self, fixture: FuzzFixture, sequences: list[ChoiceSequence]) -> bool:
+        for sequence in sequences:
+            violation = fixture.run_case(self._target.generate_case(ChoiceSource(replay=sequence)))
+            if violation is not None:
                 break
-        if not world.usable():
-            self._world = None
-        if wrong is not None and wrong[:2] == self.wrong[:2]:
-            self.wrong = wrong
+        if not fixture.is_usable():
+            self._fixture = None
+        if violation is not None and violation[:2] == self.violation[:2]:
+            self.violation = violation
             return True
-        if wrong is not None:
-            self.others.append((wrong, rows))
+        if violation is not None:
+            self.other_violations.append((violation, sequences))
         return False

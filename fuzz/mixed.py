@@ -6,80 +6,87 @@ import time
 from pathlib import Path
 from typing import Final
 
-from fuzz.case import SILENT, Case, Wrong, asked
-from fuzz.servers import HASH, HEALTH, Etcd, Kvorum, Server
-from fuzz.world import Means
+from fuzz.case import MEMBER_UNRESPONSIVE, FuzzCase, Violation, get_request_path
+from fuzz.servers import HASH, HEALTH, EtcdServer, KvorumServer, Server
+from fuzz.world import FixtureConfig
 from kvorum.common.pb import etcdserverpb as pb
 from tests.harness.ports import free_port
 
-LAST_WORDS: Final = 3.0
+EXIT_TIMEOUT_SECONDS: Final = 3.0
 """Seconds between a member's last answer and its end."""
 RANGE: Final = "/etcdserverpb.KV/Range"
-EVERYTHING: Final = pb.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
+COUNT_ALL_REQUEST: Final = pb.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
 
 
-def ended_soon(server: Server) -> str:
+def wait_for_failure(server: Server) -> str:
     """Why it has ended. One that gives no answer may take a moment for that."""
-    until = time.monotonic() + LAST_WORDS
-    while not server.ended() and time.monotonic() < until:
-        if server.client.raw(HEALTH, b"", timeout=LAST_WORDS).ok:
+    deadline = time.monotonic() + EXIT_TIMEOUT_SECONDS
+    while not server.get_failure() and time.monotonic() < deadline:
+        if server.client.call_raw(HEALTH, b"", timeout=EXIT_TIMEOUT_SECONDS).ok:
             break
         time.sleep(0.01)
-    return server.ended()
+    return server.get_failure()
 
 
-class Mixed:
+class MixedClusterFixture:
     """Requests go to Kvorum. Without an etcd the other member is a Kvorum, too."""
 
-    def __init__(self, folder: Path, means: Means) -> None:
+    def __init__(self, directory: Path, config: FixtureConfig) -> None:
         ports = free_port(), free_port()
-        names = ("kvorum", "other" if means.reference is None else "etcd")
+        names = ("kvorum", "other" if config.etcd_path is None else "etcd")
         pairs = zip(names, ports, strict=True)
         cluster = ",".join(f"{name}=http://127.0.0.1:{port}" for name, port in pairs)
-        self.ours = Kvorum(means.template, folder / "kvorum", ports[0], initial_cluster=cluster)
+        self.kvorum = KvorumServer(
+            config.forkserver, directory / "kvorum", ports[0], initial_cluster=cluster
+        )
         self._other: Server
-        if means.reference is None:
+        if config.etcd_path is None:
             settings = {"name": "other", "initial_cluster": cluster}
-            self._other = Kvorum(means.template, folder / "other", ports[1], **settings)
+            self._other = KvorumServer(config.forkserver, directory / "other", ports[1], **settings)
         else:
             flag = f"--initial-cluster={cluster}"
-            self._other = Etcd(means.reference, folder / "etcd", ports[1], (flag,))
+            self._other = EtcdServer(config.etcd_path, directory / "etcd", ports[1], (flag,))
             self._other.spawn()
-        self._both = (self.ours, self._other)
-        for server in self._both:
-            server.ready()
+        self._servers = (self.kvorum, self._other)
+        for server in self._servers:
+            server.wait_ready()
             assert server.client
 
-    def put(self, case: Case) -> Wrong | None:
-        case.ask(self.ours)
-        hashes = self._hashes()
-        if None in hashes and self.usable():
-            return Wrong(SILENT, asked(case), "")
-        (ours, our_compaction), (others, other_compaction) = (found or (0, 0) for found in hashes)
+    def run_case(self, case: FuzzCase) -> Violation | None:
+        case.run(self.kvorum)
+        hashes = self._fetch_kv_hashes()
+        if None in hashes and self.is_usable():
+            return Violation(MEMBER_UNRESPONSIVE, get_request_path(case), "")
+        (kvorum_hash, kvorum_compaction), (other_hash, other_compaction) = (
+            result or (0, 0) for result in hashes
+        )
         # Hashes compare only if they are of the same compaction, which each ends in its own time.
-        alike = ours == others or our_compaction != other_compaction
-        if alike and self.usable():
+        consistent = kvorum_hash == other_hash or kvorum_compaction != other_compaction
+        if consistent and self.is_usable():
             return None
-        for name, server in (("the member", self.ours), ("the other member", self._other)):
-            if ended_soon(server):
-                return Wrong(f"{name} ends", "", server.ended())
-        return Wrong("members differ", "", f"{ours} / {others}")
+        for name, server in (("the member", self.kvorum), ("the other member", self._other)):
+            if wait_for_failure(server):
+                return Violation(f"{name} ends", "", server.get_failure())
+        return Violation("members differ", "", f"{kvorum_hash} / {other_hash}")
 
-    def usable(self) -> bool:
-        return not any(server.ended() for server in self._both)
+    def is_usable(self) -> bool:
+        return not any(server.get_failure() for server in self._servers)
 
-    def _hashes(self) -> list[tuple[int, int] | None]:
+    def _fetch_kv_hashes(self) -> list[tuple[int, int] | None]:
         """Return the hash of each at the same revision, and the last compaction before it. None
         stands for a member that does not answer."""
-        everything = EVERYTHING.SerializeToString()
-        replies = [server.client.raw(RANGE, everything) for server in self._both]
+        count_all = COUNT_ALL_REQUEST.SerializeToString()
+        replies = [server.client.call_raw(RANGE, count_all) for server in self._servers]
         revisions = [pb.RangeResponse.FromString(reply.body).header.revision for reply in replies]
         request = pb.HashKVRequest(revision=min(revisions)).SerializeToString()
-        replies = [server.client.raw(HASH, request) for server in self._both]
-        found = [pb.HashKVResponse.FromString(reply.body) for reply in replies]
-        pairs = zip(replies, found, strict=True)
-        return [(one.hash, one.compact_revision) if reply.ok else None for reply, one in pairs]
+        replies = [server.client.call_raw(HASH, request) for server in self._servers]
+        responses = [pb.HashKVResponse.FromString(reply.body) for reply in replies]
+        pairs = zip(replies, responses, strict=True)
+        return [
+            (response.hash, response.compact_revision) if reply.ok else None
+            for reply, response in pairs
+        ]
 
     def close(self) -> None:
-        for server in self._both:
+        for server in self._servers:
             server.close()

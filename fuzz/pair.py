@@ -5,51 +5,61 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from fuzz.case import DIFFERS, WAITS, Case, Wrong, asked
-from fuzz.servers import HEALTH, Etcd, Honest, Kvorum, Server, hash_now
-from fuzz.world import Means
+from fuzz.case import CANARY_DELAYED, RESPONSES_DIFFER, FuzzCase, Violation, get_request_path
+from fuzz.servers import HEALTH, CanaryClient, EtcdServer, KvorumServer, Server, fetch_kv_hash
+from fuzz.world import FixtureConfig
 
 
-class Pair:
+class ServerPairFixture:
     """Both servers. One that ends is no fault if it is the reference."""
 
-    def __init__(self, folder: Path, means: Means, **settings: object) -> None:
-        self._patience = means.patience
-        self.ours = Kvorum(means.template, folder / "kvorum", 0, **settings)
-        self._theirs = None if means.reference is None else Etcd(means.reference, folder / "etcd")
-        self._both: list[Server] = [self.ours]
-        if self._theirs is not None:
-            self._both.append(self._theirs)
+    def __init__(self, directory: Path, config: FixtureConfig, **settings: object) -> None:
+        self._max_latency = config.max_latency
+        self.kvorum = KvorumServer(config.forkserver, directory / "kvorum", 0, **settings)
+        self._etcd = (
+            None if config.etcd_path is None else EtcdServer(config.etcd_path, directory / "etcd")
+        )
+        self._servers: list[Server] = [self.kvorum]
+        if self._etcd is not None:
+            self._servers.append(self._etcd)
         self._pool = ThreadPoolExecutor(2)
-        list(self._pool.map(lambda server: server.ready(), self._both))
-        for server in self._both:
+        list(self._pool.map(lambda server: server.ready(), self._servers))
+        for server in self._servers:
             assert server.client  # connect while it is there
-        self._honest = Honest(self.ours.port, (self.ours.pid,), folder / "notes")
+        self._canary = CanaryClient(self.kvorum.port, (self.kvorum.pid,), directory / "notes")
 
-    def put(self, case: Case) -> Wrong | None:
+    def run_case(self, case: FuzzCase) -> Violation | None:
         """Ask both, and say what is wrong."""
-        answers = list(self._pool.map(case.ask, self._both))
-        self.ours.client.raw(HEALTH, b"")  # what the answer left to be done is done before this
-        waited = self._honest.waited()
-        ended = self.ours.ended()
-        if ended:
-            return Wrong("the member ends", "", ended)
-        if waited > self._patience:
-            return Wrong(WAITS, asked(case), f"over {self._patience} s: {waited:.2f} s")
-        if self._theirs is None or self._theirs.ended():
+        responses = list(self._pool.map(case.run, self._servers))
+        self.kvorum.client.call_raw(
+            HEALTH, b""
+        )  # what the answer left to be done is done before this
+        latency = self._canary.pop_max_latency()
+        failure = self.kvorum.get_failure()
+        if failure:
+            return Violation("the member ends", "", failure)
+        if latency > self._max_latency:
+            return Violation(
+                CANARY_DELAYED,
+                get_request_path(case),
+                f"over {self._max_latency} s: {latency:.2f} s",
+            )
+        if self._etcd is None or self._etcd.get_failure():
             return None
-        ours, theirs = answers
-        how = case.differs(theirs, ours)
-        return Wrong(DIFFERS, how.partition("\n")[0], how) if how else None
+        actual, expected = responses
+        mismatch = case.describe_mismatch(expected, actual)
+        return (
+            Violation(RESPONSES_DIFFER, mismatch.partition("\n")[0], mismatch) if mismatch else None
+        )
 
-    def usable(self) -> bool:
+    def is_usable(self) -> bool:
         """Whether both go on, and hold the same."""
-        if any(server.ended() for server in self._both):
+        if any(server.get_failure() for server in self._servers):
             return False
-        return len({hash_now(server) for server in self._both}) == 1
+        return len({fetch_kv_hash(server) for server in self._servers}) == 1
 
     def close(self) -> None:
-        self._honest.close()
+        self._canary.close()
         self._pool.shutdown()
-        for server in self._both:
+        for server in self._servers:
             server.close()

@@ -13,69 +13,73 @@ from google.protobuf.message import DecodeError
 
 from kvorum.common.bolt.errors import BoltError
 from kvorum.common.bolt.reader import BoltFile
-from kvorum.common.h2.core.frames import ConnectionFault
+from kvorum.common.h2.core.frames import Http2ConnectionError
 from kvorum.common.h2.core.hpack import HpackDecoder
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import lenient
 from kvorum.common.types import MemberID
-from kvorum.member.api.gateway.jsonpb import END, JsonError, fill, read_first
-from kvorum.member.api.gateway.websocket import SocketReader
+from kvorum.member.api.gateway.jsonpb import END_OF_INPUT, JsonError, fill_message, read_json_value
+from kvorum.member.api.gateway.websocket import WebSocketReader
 from kvorum.member.peer.msgapp_codec import MsgAppDecoder
 from kvorum.member.raft.errors import DecodeError as RaftDecodeError
 from kvorum.member.wal.decoder import Decoder as LogDecoder
-from kvorum.member.wal.decoder import SegmentSource
+from kvorum.member.wal.decoder import ReadableSegment
 from kvorum.member.wal.errors import WALError
 
-LARGEST_HEADERS: Final = 16_384
+MAX_HEADER_BYTES: Final = 16_384
 
 
-class Parser(NamedTuple):
-    """``read`` takes any bytes, and raises nothing but ``refuses``."""
+class ParserTarget(NamedTuple):
+    """``parse`` takes any bytes, and raises nothing but ``expected_errors``."""
 
-    read: Callable[[bytes], object]
-    refuses: tuple[type[Exception], ...] = ()
+    parse: Callable[[bytes], object]
+    expected_errors: tuple[type[Exception], ...] = ()
 
-    def try_on(self, data: bytes) -> None:
+    def run_input(self, data: bytes) -> None:
         """Raises whatever should not have been raised."""
-        with suppress(*self.refuses):
-            self.read(data)
+        with suppress(*self.expected_errors):
+            self.parse(data)
 
 
-def _json(data: bytes) -> None:
-    value, _ = read_first(data.decode("utf-8", "replace"), 0)
-    if value is not END:
-        fill(pb.TxnRequest(), value)
+def _parse_json(data: bytes) -> None:
+    value, _ = read_json_value(data.decode("utf-8", "replace"), 0)
+    if value is not END_OF_INPUT:
+        fill_message(pb.TxnRequest(), value)
 
 
-def _socket(data: bytes) -> None:
-    reader = SocketReader(1024 * 1024)
+def _parse_websocket(data: bytes) -> None:
+    reader = WebSocketReader(1024 * 1024)
     reader.feed(data)
     while reader.step():
         pass
 
 
-def _log(data: bytes) -> None:
-    for _ in LogDecoder([SegmentSource(Path("log"), BytesIO(data), len(data))]):
+def _parse_wal(data: bytes) -> None:
+    for _ in LogDecoder([ReadableSegment(Path("log"), BytesIO(data), len(data))]):
         pass
 
 
-def _database(data: bytes) -> None:
+def _parse_bolt_file(data: bytes) -> None:
     with tempfile.NamedTemporaryFile() as file:
         file.write(data)
         file.flush()
-        with BoltFile(file.name) as opened:
-            for _ in opened.batches():
+        with BoltFile(file.name) as database:
+            for _ in database.iter_leaf_batches():
                 pass
 
 
 PARSERS: Final = {
-    "hpack": Parser(lambda data: HpackDecoder().decode(data, LARGEST_HEADERS), (ConnectionFault,)),
-    "websocket": Parser(_socket),
-    "json": Parser(_json, (JsonError,)),
-    "lenient": Parser(lambda d: lenient.decode(pb.InternalRaftRequest, d), (DecodeError,)),
-    "log": Parser(_log, (WALError,)),
-    "msgapp": Parser(
+    "hpack": ParserTarget(
+        lambda data: HpackDecoder().decode(data, MAX_HEADER_BYTES), (Http2ConnectionError,)
+    ),
+    "websocket": ParserTarget(_parse_websocket),
+    "json": ParserTarget(_parse_json, (JsonError,)),
+    "lenient": ParserTarget(
+        lambda d: lenient.decode_leniently(pb.InternalRaftRequest, d), (DecodeError,)
+    ),
+    "log": ParserTarget(_parse_wal, (WALError,)),
+    "msgapp": ParserTarget(
         lambda data: MsgAppDecoder(MemberID(1), MemberID(2)).feed(data), (RaftDecodeError,)
     ),
-    "database": Parser(_database, (BoltError,)),
+    "database": ParserTarget(_parse_bolt_file, (BoltError,)),
 }

@@ -1,7 +1,7 @@
 """Runs Kvorum with a fault planted into it.
 
 ``python -m fuzz.planted FAULT FD`` is `kvorum.testing.template`, whose members then all have the
-fault. `program` gives a command for any of Kvorum's programs.
+fault. `build_command` gives a command for any of Kvorum's programs.
 """
 
 from __future__ import annotations
@@ -13,30 +13,30 @@ from typing import Final
 
 from tests.harness.project import ROOT
 
-PROGRAMS: Final = Path(sys.executable).parent
-_CODE: Final = "from fuzz.planted import run; run()"
+BIN_DIR: Final = Path(sys.executable).parent
+_LAUNCH_CODE: Final = "from fuzz.planted import run; run()"
 
 
-def program(name: str, fault: str) -> list[str]:
+def build_command(name: str, mutation: str) -> list[str]:
     """The first words of a command that runs ``kvorum``, ``kvorumctl`` or ``kvorumutl``."""
-    path = str(PROGRAMS / name)
-    planted = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-c", _CODE, fault]
-    return [*planted, path] if fault else [path]
+    path = str(BIN_DIR / name)
+    launcher = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-c", _LAUNCH_CODE, mutation]
+    return [*launcher, path] if mutation else [path]
 
 
-def run() -> None:
+def run_with_mutation() -> None:
     """Plant the fault that the first argument names, and be the program that the others are."""
-    from fuzz.faults import FAULTS
-    from tests.harness.forked import main_of
+    from fuzz.faults import MUTATIONS
+    from tests.harness.forked import load_entry_point
 
-    fault, *sys.argv = sys.argv[1:]
-    FAULTS[fault].plant()
-    sys.exit(main_of(Path(sys.argv[0]).name)())
+    mutation, *sys.argv = sys.argv[1:]
+    MUTATIONS[mutation].inject()
+    sys.exit(load_entry_point(Path(sys.argv[0]).name)())
 
 
 if __name__ == "__main__":
-    from fuzz.faults import FAULTS
+    from fuzz.faults import MUTATIONS
     from kvorum.testing.template import main
 
-    FAULTS[sys.argv[1]].plant()
+    MUTATIONS[sys.argv[1]].inject()
     main(socket.socket(fileno=int(sys.argv[2])))

@@ -13,36 +13,40 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.common.pb import etcdserverpb as pb
-from tests.harness.member import OURS, QUICK, Member
-from tests.harness.rpc import Client
+from tests.harness.member import FAST_ELECTION_FLAGS, KVORUM_BINARY, MemberProcess
+from tests.harness.rpc import GrpcClient
 
-TOGETHER: Final = 120
+PUTS_PER_TXN: Final = 120
 """Puts in a transaction. It may have 128."""
-SPARE: Final = 4096
+WAL_PADDING_BYTES: Final = 4096
 """Zeros that are left at the end of a log. A member makes room for far more."""
 
 
-def once(make: Callable[[Path], None]) -> Callable[[], Path]:
+def cache_directory(populate: Callable[[Path], None]) -> Callable[[], Path]:
     """Turn a function that fills a folder into one that returns the same folder each time."""
 
     @cache
-    @wraps(make)
-    def made() -> Path:
-        folder = Path(tempfile.mkdtemp(prefix="fuzz-"))
-        atexit.register(shutil.rmtree, folder, ignore_errors=True)
-        make(folder)
-        return folder
+    @wraps(populate)
+    def get_directory() -> Path:
+        directory = Path(tempfile.mkdtemp(prefix="fuzz-"))
+        atexit.register(shutil.rmtree, directory, ignore_errors=True)
+        populate(directory)
+        return directory
 
-    return made
+    return get_directory
 
 
 @contextmanager
-def member_in(folder: Path, *flags: str) -> Iterator[Client]:
+def run_member(directory: Path, *flags: str) -> Iterator[GrpcClient]:
     """Run a member on ``folder / "data"``, and stop it as an operator would."""
-    member = Member(OURS, folder, flags=[*QUICK, "--unsafe-no-fsync", "--bcrypt-cost=4", *flags])
+    member = MemberProcess(
+        KVORUM_BINARY,
+        directory,
+        flags=[*FAST_ELECTION_FLAGS, "--unsafe-no-fsync", "--bcrypt-cost=4", *flags],
+    )
     try:
         member.start()
-        with Client(member.endpoint) as client:
+        with GrpcClient(member.endpoint) as client:
             yield client.wait_connected()
         member.stop()
     finally:
@@ -50,13 +54,15 @@ def member_in(folder: Path, *flags: str) -> Iterator[Client]:
             member.kill()
     for file in member.wal_files():
         used = len(file.read_bytes().rstrip(b"\0"))
-        os.truncate(file, used + SPARE if used else 0)
+        os.truncate(file, used + WAL_PADDING_BYTES if used else 0)
 
 
-def puts(prefix: bytes, count: int, together: int, value: bytes = b"v" * 20) -> Iterable[bytes]:
-    """Yield transactions that write ``count`` keys, so many ``together``."""
-    for first in range(0, count, together):
-        numbers = range(first, min(first + together, count))
-        made = (pb.PutRequest(key=prefix + b"%06d" % number, value=value) for number in numbers)
-        operations = [pb.RequestOp(request_put=put) for put in made]
+def build_put_txns(
+    prefix: bytes, count: int, batch_size: int, value: bytes = b"v" * 20
+) -> Iterable[bytes]:
+    """Yield transactions that write ``count`` keys, so many ``batch_size``."""
+    for first in range(0, count, batch_size):
+        numbers = range(first, min(first + batch_size, count))
+        requests = (pb.PutRequest(key=prefix + b"%06d" % number, value=value) for number in numbers)
+        operations = [pb.RequestOp(request_put=put) for put in requests]
         yield pb.TxnRequest(success=operations).SerializeToString()

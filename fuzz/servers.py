@@ -13,13 +13,18 @@ from typing import Any, Final, Protocol
 from fuzz import honest
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.server.reactions import FAILURE_MESSAGE
-from kvorum.testing.processes import Life, Template
-from tests.harness.member import QUICK, Member
+from kvorum.testing.processes import ForkedMemberProcess, ForkServerClient
+from tests.harness.member import FAST_ELECTION_FLAGS, MemberProcess
 from tests.harness.ports import free_port
-from tests.harness.rpc import Client
+from tests.harness.rpc import GrpcClient
 
-ETCD_FLAGS: Final = ("--bcrypt-cost=4", "--unsafe-no-fsync", "--log-level=error", *QUICK)
-SETTINGS: Final = {
+ETCD_FLAGS: Final = (
+    "--bcrypt-cost=4",
+    "--unsafe-no-fsync",
+    "--log-level=error",
+    *FAST_ELECTION_FLAGS,
+)
+KVORUM_SETTINGS: Final = {
     "bcrypt_cost": 4,
     "unsafe_no_fsync": True,
     "log_level": "error",
@@ -49,26 +54,26 @@ class Server(Protocol):
         """Of the cluster and of the member, and raft's term."""
         ...
 
-    def ready(self) -> None: ...
+    def wait_ready(self) -> None: ...
 
-    def ended(self) -> str:
+    def get_failure(self) -> str:
         """Why it does not go on; empty if it does."""
         ...
 
     def close(self) -> None: ...
 
 
-def hash_now(server: Server) -> int:
+def fetch_kv_hash(server: Server) -> int:
     """The hash of all that a member has applied; 0 if it does not answer, or there are users.
 
     The revision is named, see "a hash at 0" in `wanted`."""
-    reply = server.client.raw(HASH, b"")
+    reply = server.client.call_raw(HASH, b"")
     revision = pb.HashKVResponse.FromString(reply.body).header.revision
     request = pb.HashKVRequest(revision=revision).SerializeToString()
     return int(pb.HashKVResponse.FromString(server.client.raw(HASH, request).body).hash)
 
 
-class _Connected:
+class _BaseServer:
     """What both kinds have."""
 
     port: int
@@ -81,12 +86,12 @@ class _Connected:
     @property
     def client(self) -> Any:
         if self._client is None:
-            self._client = Client(f"127.0.0.1:{self.port}").wait_connected()
+            self._client = GrpcClient(f"127.0.0.1:{self.port}").wait_connected()
         return self._client
 
     @property
     def ids(self) -> tuple[int, int, int]:
-        reply = self.client.raw(HASH, b"")
+        reply = self.client.call_raw(HASH, b"")
         header = pb.HashKVResponse.FromString(reply.body).header
         return header.cluster_id, header.member_id, header.raft_term
 
@@ -95,14 +100,16 @@ class _Connected:
             self._client.close()
 
 
-class Etcd(_Connected):
+class EtcdServer(_BaseServer):
     """The reference."""
 
     def __init__(
-        self, program: Path, folder: Path, peer_port: int = 0, flags: tuple[str, ...] = ()
+        self, executable: Path, directory: Path, peer_port: int = 0, flags: tuple[str, ...] = ()
     ) -> None:
         super().__init__()
-        self._member = Member(program, folder, flags=[*ETCD_FLAGS, *flags], name="etcd")
+        self._member = MemberProcess(
+            executable, directory, flags=[*ETCD_FLAGS, *flags], name="etcd"
+        )
         self._member.peer_port = peer_port or self._member.peer_port
         self.port, self.peer_port = self._member.client_port, self._member.peer_port
 
@@ -110,26 +117,26 @@ class Etcd(_Connected):
         """Start, and do not wait: the other members may be needed for it."""
         self._member.spawn()
 
-    def ready(self) -> None:
+    def wait_ready(self) -> None:
         if not self._member.running:
             self._member.spawn()
         self._member.wait_ready()
 
-    def ended(self) -> str:
+    def get_failure(self) -> str:
         return "" if self._member.running else self._member.log_tail(30)[:3000] or "it ended"
 
     def close(self) -> None:
         self._disconnect()
         if self._member.running:
             self._member.kill()
-        shutil.rmtree(self._member.folder, ignore_errors=True)
+        shutil.rmtree(self._member.directory, ignore_errors=True)
 
 
-class Kvorum(_Connected):
+class KvorumServer(_BaseServer):
     """The server under test, forked from a process that has everything imported."""
 
     def __init__(
-        self, template: Template, folder: Path, peer_port: int = 0, **settings: object
+        self, forkserver: ForkServerClient, directory: Path, peer_port: int = 0, **settings: object
     ) -> None:
         super().__init__()
         self.port, self.peer_port = free_port(), peer_port or free_port()
@@ -141,63 +148,67 @@ class Kvorum(_Connected):
             "initial_advertise_peer_urls": peer,
             "initial_cluster": f"kvorum={peer}",
         }
-        named = {"name": "kvorum", "data_dir": str(folder / "data")}
+        identity = {"name": "kvorum", "data_dir": str(directory / "data")}
         self.cluster_id = 0
         """Set by a world that needs it."""
-        self._folder = folder
-        self._life = Life(template, folder, {**SETTINGS, **named, **addresses, **settings})
+        self._directory = directory
+        self._process = ForkedMemberProcess(
+            forkserver, directory, {**KVORUM_SETTINGS, **identity, **addresses, **settings}
+        )
 
     @property
     def pid(self) -> int:
-        return int(self._life.pid)
+        return int(self._process.pid)
 
-    def ready(self) -> None:
-        self._life.wait_ready()
+    def wait_ready(self) -> None:
+        self._process.wait_ready()
 
-    def ended(self) -> str:
-        said = (self._folder / "log").read_text("utf-8", "replace")
-        if FAILURE_MESSAGE in said:
-            return next(line for line in said.splitlines() if FAILURE_MESSAGE in line)[:1000]
-        return said[-1000:] or "it ended" if self._life.ended else ""
+    def get_failure(self) -> str:
+        log = (self._directory / "log").read_text("utf-8", "replace")
+        if FAILURE_MESSAGE in log:
+            return next(line for line in log.splitlines() if FAILURE_MESSAGE in line)[:1000]
+        return log[-1000:] or "it ended" if self._process.has_exited else ""
 
     def kill(self) -> None:
         """Its files stay."""
         self._disconnect()
-        self._life.end()
+        self._process.kill()
 
     def close(self) -> None:
         self.kill()
-        shutil.rmtree(self._folder, ignore_errors=True)
+        shutil.rmtree(self._directory, ignore_errors=True)
 
 
-class Honest:
+class CanaryClient:
     """A process that reads one key over and over, and notes how long it waits."""
 
-    def __init__(self, port: int, pids: tuple[int, ...], notes: Path, page: str = "") -> None:
-        """``pids`` are the servers' processes. With a ``page``, that is read instead of a key."""
-        notes.write_bytes(bytes(honest.NOTES.size))
-        with notes.open("r+b") as file:
-            self._notes = mmap.mmap(file.fileno(), honest.NOTES.size)
-        arguments = [str(port), str(notes), page, *map(str, pids)]
+    def __init__(self, port: int, pids: tuple[int, ...], stats_path: Path, path: str = "") -> None:
+        """``pids`` are the servers' processes. With a ``path``, that is read instead of a key."""
+        stats_path.write_bytes(bytes(honest.STATS_STRUCT.size))
+        with stats_path.open("r+b") as file:
+            self._stats = mmap.mmap(file.fileno(), honest.STATS_STRUCT.size)
+        arguments = [str(port), str(stats_path), path, *map(str, pids)]
         command = [sys.executable, "-IS", honest.__file__, *arguments]
         self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL)
 
-    def waited(self) -> float:
+    def pop_max_latency(self) -> float:
         """Return its longest wait since the last look, in seconds. If it is waiting now, let it get
         its response first."""
-        asked, _, answers = honest.NOTES.unpack_from(self._notes)
-        while self._has(asked, answers):
-            time.sleep(honest.GAP / 10)
-        present, longest, now = honest.NOTES.unpack_from(self._notes)
-        honest.NOTES.pack_into(self._notes, 0, present, 0.0, now)
-        return float(longest)
+        sent_at, _, responses = honest.STATS_STRUCT.unpack_from(self._stats)
+        while self._is_request_pending(sent_at, responses):
+            time.sleep(honest.REQUEST_INTERVAL_SECONDS / 10)
+        current_sent_at, max_latency, current_responses = honest.STATS_STRUCT.unpack_from(
+            self._stats
+        )
+        honest.STATS_STRUCT.pack_into(self._stats, 0, current_sent_at, 0.0, current_responses)
+        return float(max_latency)
 
-    def _has(self, asked: float, answers: int) -> bool:
+    def _is_request_pending(self, sent_at: float, responses: int) -> bool:
         """Whether it still waits for the same answer."""
-        present, _, now = honest.NOTES.unpack_from(self._notes)
-        return bool(asked) and (present, now) == (asked, answers)
+        current_sent_at, _, current_responses = honest.STATS_STRUCT.unpack_from(self._stats)
+        return bool(sent_at) and (current_sent_at, current_responses) == (sent_at, responses)
 
     def close(self) -> None:
         self._process.kill()
         self._process.wait()
-        self._notes.close()
+        self._stats.close()

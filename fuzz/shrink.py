@@ -6,43 +6,49 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
-TRIES: Final = 300
-SECONDS: Final = 30.0
+MAX_ATTEMPTS: Final = 300
+SHRINK_TIMEOUT_SECONDS: Final = 30.0
 
-Row = list[int]
+ChoiceSequence = list[int]
 
 
-def shrink(row: Row, shows: Callable[[Row], bool], seconds: float) -> Row:
-    """The simplest row found that ``shows`` the fault. It ends after so many tries or seconds."""
-    until = time.monotonic() + seconds
-    tried, left = {tuple(row)}, TRIES
-    better = True
-    while better:
-        better = False
-        for simpler in _simpler(row):
-            if tuple(simpler) in tried:
+def shrink_choices(
+    sequence: ChoiceSequence, reproduces: Callable[[ChoiceSequence], bool], timeout: float
+) -> ChoiceSequence:
+    """The simplest row found that ``reproduces`` the fault. It ends after so many tries or seconds."""
+    deadline = time.monotonic() + timeout
+    tried, attempts_left = {tuple(sequence)}, MAX_ATTEMPTS
+    improved = True
+    while improved:
+        improved = False
+        for candidate in _generate_candidates(sequence):
+            if tuple(candidate) in tried:
                 continue
-            if not left or time.monotonic() > until:
-                return row
-            tried.add(tuple(simpler))
-            left -= 1
-            if shows(simpler):
-                row, better = simpler, True
+            if not attempts_left or time.monotonic() > deadline:
+                return sequence
+            tried.add(tuple(candidate))
+            attempts_left -= 1
+            if reproduces(candidate):
+                sequence, improved = candidate, True
                 break
-    return row
+    return sequence
 
 
-def _simpler(row: Row) -> Iterator[Row]:
+def _generate_candidates(sequence: ChoiceSequence) -> Iterator[ChoiceSequence]:
     """Rows to try instead, the boldest first."""
-    size = len(row)
+    size = len(sequence)
     while size:
-        for start in range(0, len(row), size):
-            yield row[:start] + row[start + size :]
-            if any(row[start : start + size]):
-                yield row[:start] + [0] * len(row[start : start + size]) + row[start + size :]
+        for start in range(0, len(sequence), size):
+            yield sequence[:start] + sequence[start + size :]
+            if any(sequence[start : start + size]):
+                yield (
+                    sequence[:start]
+                    + [0] * len(sequence[start : start + size])
+                    + sequence[start + size :]
+                )
         size //= 2
-    for position, number in enumerate(row):
+    for position, number in enumerate(sequence):
         step = number
         while step:  # half way, and again, so that a border is found soon
-            yield [*row[:position], number - step, *row[position + 1 :]]
+            yield [*sequence[:position], number - step, *sequence[position + 1 :]]
             step //= 2

@@ -80,145 +80,156 @@ import re
 from typing import Any, Final
 
 from kvorum.common import errors
-from tests.integration.member.api.gateway.recorded import MALFORMED, Answer, is_malformed
-from tests.integration.member.api.gateway.test_like_etcd import is_same
+from tests.integration.member.api.gateway.recorded import (
+    MALFORMED,
+    NormalizedResponse,
+    is_malformed,
+)
+from tests.integration.member.api.gateway.test_like_etcd import is_equivalent_response
 
 Outcome = tuple[str, str, str]
 
-_PARSING: Final = "failed to unmarshal", "error unmarshalling"
-_BEFORE_WHO: Final = *_PARSING, "bcrypt: password length exceeds"
+_PARSE_ERRORS: Final = "failed to unmarshal", "error unmarshalling"
+_PRE_AUTH_ERRORS: Final = *_PARSE_ERRORS, "bcrypt: password length exceeds"
 """What etcd finds before it asks who calls."""
-_WHO: Final = (
+_AUTH_ERRORS: Final = (
     errors.PermissionDenied.message,
     errors.UserEmpty.message,
     errors.InvalidAuthToken.message,
 )
-_PATH: Final = re.compile(rb"\S+ (/|http://\w+:?/)")
+_PATH_REQUEST: Final = re.compile(rb"\S+ (/|http://\w+:?/)")
 """How a request begins that asks for a path."""
-_CHECK: Final = re.compile(rb"GET /(health|livez|readyz|metrics)([/?][!-~]*)? HTTP/1.1")
-_FIRST_LINE: Final = 4096
-_OURS: Final = b"/v3/insight/"
-_COMPACTED_AT: Final = re.compile(r"compact_revision\W+(\d+)")
-_DIGITS: Final = "number has too many digits"
-_NO_URLS: Final = "given member URLs are invalid"
-_NO_ORDER: Final = "RangeStream does not support custom sort orders"
-_OWN_NUMBERS: Final = (
+_HEALTH_CHECK: Final = re.compile(rb"GET /(health|livez|readyz|metrics)([/?][!-~]*)? HTTP/1.1")
+_MAX_REQUEST_LINE_BYTES: Final = 4096
+_INSIGHT_PREFIX: Final = b"/v3/insight/"
+_COMPACT_REVISION: Final = re.compile(r"compact_revision\W+(\d+)")
+_TOO_MANY_DIGITS_ERROR: Final = "number has too many digits"
+_NO_URLS_ERROR: Final = "given member URLs are invalid"
+_SORT_ORDER_ERROR: Final = "RangeStream does not support custom sort orders"
+_SERVER_SPECIFIC_PATHS: Final = (
     *(b"/metrics", b"/debug/", b"/lease/leases", b"/lease/grant"),
     *(b"/version", b"/maintenance/status", b"/maintenance/snapshot", b"/lock/lock"),
     *(b"/lease/timetolive", b"/election/campaign", b"/election/leader"),
 )
-_LONG: Final = 5000
+_TOO_MANY_OPS_MIN_BYTES: Final = 5000
 """More than 10,000 operations are in no shorter request."""
-_NEARLY_CHUNKED: Final = 1500
+_NEARLY_CHUNKED_BYTES: Final = 1500
 """From so many bytes on, one of two equal answers may have more than 2,048."""
 
 
-def grpc_alike(theirs: Outcome, ours: Outcome) -> bool:
+def grpc_outcomes_match(etcd: Outcome, kvorum: Outcome) -> bool:
     """Whether two outcomes of a call are the same, or may differ so."""
-    if theirs == ours or _NO_URLS in ours[1] or _NO_ORDER in ours[1]:
+    if etcd == kvorum or _NO_URLS_ERROR in kvorum[1] or _SORT_ORDER_ERROR in kvorum[1]:
         return True
-    if theirs[1] == "unknown service insightpb.Insight":
+    if etcd[1] == "unknown service insightpb.Insight":
         return True
-    if _remembered_by_one(str(theirs), str(ours)):
+    if _is_hash_cached_by_one_server(str(etcd), str(kvorum)):
         return True
-    if "hash_revision: " in ours[2] and (
-        "hash_revision: " not in theirs[2] or "hash_revision: -" in theirs[2]
+    if "hash_revision: " in kvorum[2] and (
+        "hash_revision: " not in etcd[2] or "hash_revision: -" in etcd[2]
     ):
         return True
-    if theirs[1] == errors.RequestTooLarge.message and ours[1] != theirs[1]:
+    if etcd[1] == errors.RequestTooLarge.message and kvorum[1] != etcd[1]:
         return True
-    if theirs[0] == "OK" and ours[1] == errors.UserEmpty.message:
+    if etcd[0] == "OK" and kvorum[1] == errors.UserEmpty.message:
         # Nested too deeply, an answer cannot be read here.
-        touched = theirs[2].replace("response_txn", "").count("response_")
-        return not touched or theirs[2] == "unreadable"
-    early = errors.EmptyKey.message, errors.RequestTooLarge.message
-    if ours[1] in early and theirs[1] in _WHO:
+        touched = etcd[2].replace("response_txn", "").count("response_")
+        return not touched or etcd[2] == "unreadable"
+    early_errors = errors.EmptyKey.message, errors.RequestTooLarge.message
+    if kvorum[1] in early_errors and etcd[1] in _AUTH_ERRORS:
         return True
-    if ours[1] in _WHO and any(text in theirs[1] for text in _BEFORE_WHO):
+    if kvorum[1] in _AUTH_ERRORS and any(text in etcd[1] for text in _PRE_AUTH_ERRORS):
         return True
-    if any(text in theirs[1] for text in _PARSING):
-        return theirs[0] == ours[0] and any(text in ours[1] for text in _PARSING)
-    return _is_over(theirs) and _is_over(ours)
+    if any(text in etcd[1] for text in _PARSE_ERRORS):
+        return etcd[0] == kvorum[0] and any(text in kvorum[1] for text in _PARSE_ERRORS)
+    return _is_timeout(etcd) and _is_timeout(kvorum)
 
 
-def _remembered_by_one(theirs: str, ours: str) -> bool:
+def _is_hash_cached_by_one_server(etcd: str, kvorum: str) -> bool:
     """Whether only one server remembers the hash of a compaction."""
-    both = theirs + ours
+    both = etcd + kvorum
     if "hash_revision" not in both:
         return False
-    return errors.Compacted.message in both or len(set(_COMPACTED_AT.findall(both))) == 2
+    return errors.Compacted.message in both or len(set(_COMPACT_REVISION.findall(both))) == 2
 
 
-def _is_over(outcome: Outcome) -> bool:
+def _is_timeout(outcome: Outcome) -> bool:
     """Whether the client's time was over before anything was said."""
     code, text, _ = outcome
     return code == "DEADLINE_EXCEEDED" or (code == "CANCELLED" and "error code 8" in text)
 
 
-def http_alike(asked: bytes, theirs: Any, ours: Any) -> bool:
+def http_responses_match(request: bytes, etcd: Any, kvorum: Any) -> bool:
     """Whether two answers of HTTP/1.1 are the same, or may differ so. One that is no answer is the
     name of what happened instead."""
-    if "LineTooLong" in (theirs, ours) or not _PATH.match(asked):
+    if "LineTooLong" in (etcd, kvorum) or not _PATH_REQUEST.match(request):
         return True
-    if isinstance(ours, str):
-        return bool(theirs == ours)
-    if theirs == TimeoutError.__name__:
+    if isinstance(kvorum, str):
+        return bool(etcd == kvorum)
+    if etcd == TimeoutError.__name__:
         return True
-    line, newline, _ = asked[:_FIRST_LINE].partition(b"\n")
-    if newline and not line.endswith(b"\r") and not _CHECK.fullmatch(line):
-        return bool(ours.status == 400)
-    if _OURS in line:
+    line, newline, _ = request[:_MAX_REQUEST_LINE_BYTES].partition(b"\n")
+    if newline and not line.endswith(b"\r") and not _HEALTH_CHECK.fullmatch(line):
+        return bool(kvorum.status == 400)
+    if _INSIGHT_PREFIX in line:
         return True
-    if isinstance(theirs, str) and (not newline or line.count(b" ") != 2):
+    if isinstance(etcd, str) and (not newline or line.count(b" ") != 2):
         return True
-    if isinstance(theirs, str) or ours.status == 413:
-        return 400 <= int(ours.status) < 500
-    if theirs.status == 307 and b"/v3beta" in line and b"%" in line:
+    if isinstance(etcd, str) or kvorum.status == 413:
+        return 400 <= int(kvorum.status) < 500
+    if etcd.status == 307 and b"/v3beta" in line and b"%" in line:
         return True
-    if theirs.status == ours.status == 307:
-        return bool(theirs.headers["location"] == ours.headers["location"])
-    if errors.TooManyOps.message in str(ours.body) and len(asked) >= _LONG:
+    if etcd.status == kvorum.status == 307:
+        return bool(etcd.headers["location"] == kvorum.headers["location"])
+    if errors.TooManyOps.message in str(kvorum.body) and len(request) >= _TOO_MANY_OPS_MIN_BYTES:
         return True
-    if _NO_URLS in str(ours.body) or (theirs.status == 400 and _DIGITS in str(ours.body)):
-        return True
-    if _remembered_by_one(str(theirs.body), str(ours.body)):
-        return True
-    if "'hash_revision':" in str(ours.body) and (
-        "'hash_revision':" not in str(theirs.body) or "'hash_revision': '-" in str(theirs.body)
+    if _NO_URLS_ERROR in str(kvorum.body) or (
+        etcd.status == 400 and _TOO_MANY_DIGITS_ERROR in str(kvorum.body)
     ):
         return True
-    if theirs.status == ours.status and (
-        (theirs.status == 400 and _is_text(theirs)) or any(name in asked for name in _OWN_NUMBERS)
+    if _is_hash_cached_by_one_server(str(etcd.body), str(kvorum.body)):
+        return True
+    if "'hash_revision':" in str(kvorum.body) and (
+        "'hash_revision':" not in str(etcd.body) or "'hash_revision': '-" in str(etcd.body)
     ):
         return True
-    if not theirs.body and ours.status == 400 and ours.body:
-        return bool(ours.body[0].get("code") == 3)
-    if is_malformed(theirs) and ours.body and "code" not in ours.body[0]:  # an answer of a stream
-        return bool(ours.body[0].get("error", {}).get("code") == 3)
+    if etcd.status == kvorum.status and (
+        (etcd.status == 400 and _is_text_response(etcd))
+        or any(name in request for name in _SERVER_SPECIFIC_PATHS)
+    ):
+        return True
+    if not etcd.body and kvorum.status == 400 and kvorum.body:
+        return bool(kvorum.body[0].get("code") == 3)
+    if is_malformed(etcd) and kvorum.body and "code" not in kvorum.body[0]:  # an answer of a stream
+        return bool(kvorum.body[0].get("error", {}).get("code") == 3)
     # What etcd said is not known any more, and so not how long it was.
-    is_long = is_malformed(theirs)
-    return bool(is_same(_compared(theirs, is_long), _compared(ours, is_long)))
+    is_long = is_malformed(etcd)
+    return bool(
+        is_equivalent_response(
+            _strip_variable_headers(etcd, is_long), _strip_variable_headers(kvorum, is_long)
+        )
+    )
 
 
-def messages_alike(theirs: list[Any], ours: list[Any]) -> bool:
+def websocket_responses_match(etcd: list[Any], kvorum: list[Any]) -> bool:
     """Whether two answers of a WebSocket are the same: the status, and the first message if there
     is one. Reading ends with the first bytes that come, so how many there are is chance; and a busy
     etcd may not have answered before it ends."""
-    if len(theirs) == 1 < len(ours):
-        return theirs == ours[:1]
-    if [*theirs[1:2], *ours[1:2]].count(MALFORMED) == 1:
-        return theirs[1:2] == [MALFORMED] and "'code': 3" in str(ours[1:2])
-    return theirs[:2] == ours[:2]
+    if len(etcd) == 1 < len(kvorum):
+        return etcd == kvorum[:1]
+    if [*etcd[1:2], *kvorum[1:2]].count(MALFORMED) == 1:
+        return etcd[1:2] == [MALFORMED] and "'code': 3" in str(kvorum[1:2])
+    return etcd[:2] == kvorum[:2]
 
 
-def _is_text(answer: Any) -> bool:
-    return str(answer.headers.get("content-type", "")).startswith("text/plain")
+def _is_text_response(response: Any) -> bool:
+    return str(response.headers.get("content-type", "")).startswith("text/plain")
 
 
-def _compared(answer: Any, is_long: bool) -> Any:
+def _strip_variable_headers(response: Any, is_long: bool) -> Any:
     """The same without what may differ of the headers."""
     ignored = {"connection"}
-    if is_long or len(str(answer.body)) > _NEARLY_CHUNKED:
+    if is_long or len(str(response.body)) > _NEARLY_CHUNKED_BYTES:
         ignored |= {"content-length", "transfer-encoding"}
-    kept = {name: value for name, value in answer.headers.items() if name not in ignored}
-    return Answer(answer.status, kept, answer.body)
+    headers = {name: value for name, value in response.headers.items() if name not in ignored}
+    return NormalizedResponse(response.status, headers, response.body)

@@ -7,62 +7,62 @@ from itertools import count
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from fuzz.case import Case, Wrong
-from fuzz.planted import program
-from kvorum.testing.processes import Template
+from fuzz.case import FuzzCase, Violation
+from fuzz.planted import build_command
+from kvorum.testing.processes import ForkServerClient
 
 
-class Means(NamedTuple):
+class FixtureConfig(NamedTuple):
     """What worlds are made of. Without a reference nothing is compared, but all else holds."""
 
-    template: Template
-    reference: Path | None
-    patience: float = 0.5
+    forkserver: ForkServerClient
+    etcd_path: Path | None
+    max_latency: float = 0.5
     """Seconds that an honest client may have to wait."""
-    fault: str = ""
+    mutation: str = ""
     """What is planted into members and programs."""
 
-    def program(self, name: str) -> list[str]:
+    def build_command(self, name: str) -> list[str]:
         """How a command of ``kvorum``, ``kvorumctl`` or ``kvorumutl`` begins."""
-        return program(name, self.fault)
+        return build_command(name, self.mutation)
 
 
-class World(Protocol):
+class FuzzFixture(Protocol):
     """Servers, ready to be asked."""
 
-    def put(self, case: Case) -> Wrong | None:
+    def run_case(self, case: FuzzCase) -> Violation | None:
         """Do what the case says, and tell what is wrong then."""
         ...
 
-    def usable(self) -> bool:
+    def is_usable(self) -> bool:
         """Whether what comes after a fault would say anything."""
         ...
 
     def close(self) -> None: ...
 
 
-Make = Callable[[Path, Means], World]
+FixtureFactory = Callable[[Path, FixtureConfig], FuzzFixture]
 
 
-class Worlds:
+class FixtureManager:
     """Fresh ones, one at a time."""
 
-    def __init__(self, make: Make, folder: Path, means: Means) -> None:
-        self._make = make
-        self._folder = folder
-        self._means = means
-        self._numbers = count()
-        self._used: World | None = None
+    def __init__(self, factory: FixtureFactory, directory: Path, config: FixtureConfig) -> None:
+        self._factory = factory
+        self._directory = directory
+        self._config = config
+        self._counter = count()
+        self._current: FuzzFixture | None = None
 
-    def fresh(self) -> World:
+    def create_fresh(self) -> FuzzFixture:
         """One that nobody has asked anything; the last one ends."""
         self.close()
-        folder = self._folder / str(next(self._numbers))
-        folder.mkdir(parents=True)
-        self._used = self._make(folder, self._means)
-        return self._used
+        directory = self._directory / str(next(self._counter))
+        directory.mkdir(parents=True)
+        self._current = self._factory(directory, self._config)
+        return self._current
 
     def close(self) -> None:
-        if self._used is not None:
-            self._used.close()
-            self._used = None
+        if self._current is not None:
+            self._current.close()
+            self._current = None

@@ -14,7 +14,7 @@ from typing import Final
 
 from setuptools.command.build_py import build_py
 
-CLIENT: Final = {
+CLIENT_FILES: Final = {
     ".": "__init__ compiled installed py scripts version",
     "client": "*",
     "integrations": "*",
@@ -32,16 +32,16 @@ CLIENT: Final = {
 }
 """The client's files by directory, as patterns for their names without the suffix."""
 
-SERVER_VERSION: Final = "_server.txt"
+SERVER_VERSION_FILE: Final = "_server.txt"
 """The file in which the server's wheel records its version, for ``kvorum/installed.py``."""
 
 
-def in_client(file: Path) -> bool:
+def is_client_file(file: Path) -> bool:
     """Whether this file, given relative to ``src/kvorum``, belongs to the client. The stubs of the
     protobuf modules do not: they are large, and the client's public API has none of their types."""
     return file.suffix != ".pyi" and any(
         fnmatchcase(file.with_suffix("").as_posix(), Path(directory, name).as_posix())
-        for directory, names in CLIENT.items()
+        for directory, names in CLIENT_FILES.items()
         for name in names.split()
     )
 
@@ -57,9 +57,9 @@ class BuildOwnFiles(build_py):
         super().run()
         is_client = self.distribution.get_name() == "kvorum"
         for path in sorted(package.rglob("*"), reverse=True):  # files before their directory
-            if path.is_file() and in_client(path.relative_to(package)) != is_client:
+            if path.is_file() and is_client_file(path.relative_to(package)) != is_client:
                 path.unlink()
             elif path.is_dir() and not any(path.iterdir()):
                 path.rmdir()
         if not is_client:
-            (package / SERVER_VERSION).write_text(self.distribution.get_version())
+            (package / SERVER_VERSION_FILE).write_text(self.distribution.get_version())

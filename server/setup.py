@@ -23,9 +23,9 @@ from setuptools import Command, Extension, setup
 from setuptools.command.build_ext import build_ext
 
 ROOT = Path(__file__).resolve().parent
-PACKAGE = ROOT / "src" / "kvorum"
+PACKAGE_DIR = ROOT / "src" / "kvorum"
 
-HOT = {
+COMPILED_MODULES = {
     "common": "instruments keyranges rounds telemetry",
     "member/api/gateway": "answers gateway jsonpb output reading writing",
     "member/api/http": "service",
@@ -73,7 +73,7 @@ HOT = {
 """What a request passes on its way. Not the modules whose classes are subclassed elsewhere
 (``raft.storage``), inherit from C types (``mvcc.tree``), or make classes of exceptions."""
 
-LENIENT = (
+LENIENT_MYPY_FLAGS = (
     "--no-site-packages",
     "--ignore-missing-imports",
     "--allow-subclassing-any",
@@ -84,56 +84,63 @@ LENIENT = (
 """Where pip builds a wheel the libraries are not there. So mypy sees none of them here either: the
 tests run the same machine code that an installation gets. Types are judged by ``make check``."""
 
-CHEAP: dict[str, Any] = {"opt_level": "1", "debug_level": "0"}
+FAST_BUILD_OPTIONS: dict[str, Any] = {"opt_level": "1", "debug_level": "0"}
 """The gain is in the calls, so that -O1 is enough, and a build takes half the time. What debuggers
 of C read takes another fifth. Profilers do without: functions have their names all the same."""
 
-MYPY = "mypy==2.4.1"
+MYPY_REQUIREMENT = "mypy==2.4.1"
 """As in requirements.lock, because another version may reject what this one compiles."""
 
-WANTED = os.environ.get("KVORUM_COMPILE", "")
+COMPILE_MODE = os.environ.get("KVORUM_COMPILE", "")
 
 
 def main() -> None:
     os.chdir(ROOT)
     commands: dict[str, type[Command]] = {
         "build_py": run_path("distributions.py")["BuildOwnFiles"],
-        "build_ext": BuildCompiled,
-        "translate": Translate,
+        "build_ext": BuildExtensionsCommand,
+        "translate": TranslateToCCommand,
     }
     # The build backend runs egg_info to ask what else it has to install.
-    needs = [MYPY] if WANTED == "1" and "egg_info" in sys.argv else []
-    setup(ext_modules=_extensions(), cmdclass=commands, setup_requires=needs)
+    requirements = [MYPY_REQUIREMENT] if COMPILE_MODE == "1" and "egg_info" in sys.argv else []
+    setup(ext_modules=_generate_extensions(), cmdclass=commands, setup_requires=requirements)
 
 
-def _extensions() -> list[Extension]:
+def _generate_extensions() -> list[Extension]:
     translates = "translate" in sys.argv
-    installs = {"bdist_wheel", "editable_wheel"} if WANTED == "1" else set()
+    installs = {"bdist_wheel", "editable_wheel"} if COMPILE_MODE == "1" else set()
     builds = {"build_ext", *installs}.intersection(sys.argv)
-    if WANTED == "0" or not (builds or translates):
+    if COMPILE_MODE == "0" or not (builds or translates):
         return []
-    missing = "" if translates else _missing_tool()
+    missing = "" if translates else _find_missing_build_tool()
     if missing:
-        _give_up(f"there is no {missing}")
+        _report_compile_failure(f"there is no {missing}")
         return []
     paths = [
-        str((PACKAGE / folder / f"{name}.py").relative_to(ROOT))
-        for folder, names in HOT.items()
+        str((PACKAGE_DIR / directory / f"{name}.py").relative_to(ROOT))
+        for directory, names in COMPILED_MODULES.items()
         for name in names.split()
     ]
-    said = io.StringIO()
+    output = io.StringIO()
     try:
         from mypyc.build import mypycify
 
         gc.disable()  # there is hardly any garbage, and to look for it takes a sixth of the time
-        with redirect_stdout(said):
-            return list(mypycify([*LENIENT, *paths], **CHEAP, multi_file=True, group_name="kvorum"))
+        with redirect_stdout(output):
+            return list(
+                mypycify(
+                    [*LENIENT_MYPY_FLAGS, *paths],
+                    **FAST_BUILD_OPTIONS,
+                    multi_file=True,
+                    group_name="kvorum",
+                )
+            )
     except (Exception, SystemExit) as error:
-        _give_up(f"mypyc: {error}\n{said.getvalue()}")
+        _report_compile_failure(f"mypyc: {error}\n{output.getvalue()}")
         return []
 
 
-def _missing_tool() -> str:
+def _find_missing_build_tool() -> str:
     """What a compilation would fail for at its end, after a minute; empty if there is all."""
     compiler = (os.environ.get("CC") or get_config_var("CC") or "cc").split()[0]
     if which(compiler) is None:
@@ -142,14 +149,14 @@ def _missing_tool() -> str:
     return "" if header.exists() else f"{header}: install the headers of Python (python3-dev)"
 
 
-def _give_up(why: str) -> None:
-    if WANTED == "1":
-        raise SystemExit(f"cannot compile: {why}")
-    print(f"not compiled, the package runs from its sources: {why}", file=sys.stderr)
+def _report_compile_failure(reason: str) -> None:
+    if COMPILE_MODE == "1":
+        raise SystemExit(f"cannot compile: {reason}")
+    print(f"not compiled, the package runs from its sources: {reason}", file=sys.stderr)
 
 
-class Translate(Command):
-    """Only what `_extensions` does before: let mypyc say what it does not take."""
+class TranslateToCCommand(Command):
+    """Only what `_generate_extensions` does before: let mypyc say what it does not take."""
 
     user_options: ClassVar[list[tuple[str, str, str]]] = []
 
@@ -158,48 +165,48 @@ class Translate(Command):
     def run(self) -> None: ...
 
 
-class BuildCompiled(build_ext):
+class BuildExtensionsCommand(build_ext):
     """All modules or none: half of them could not be imported."""
 
     def run(self) -> None:
         try:
-            self._remove_earlier()
+            self._remove_stale_extensions()
             super().run()
         except Exception as error:
             self.extensions = []
-            self._remove_earlier()
-            _give_up(str(error))
+            self._remove_stale_extensions()
+            _report_compile_failure(str(error))
             return
         if self.inplace and self.extensions:
-            sys.path.insert(0, str(PACKAGE.parent))
+            sys.path.insert(0, str(PACKAGE_DIR.parent))
             from kvorum import compiled
 
-            (PACKAGE / compiled.STAMP).write_text(compiled.stamp(PACKAGE))
+            (PACKAGE_DIR / compiled.STAMP_FILE).write_text(compiled.format_build_stamp(PACKAGE_DIR))
 
     def build_extensions(self) -> None:
         """Use all cores. setuptools does so for extensions if asked to; but one of ours has nearly
         all files, so these are compiled side by side as well."""
         self.parallel = cores = os.cpu_count() or 1
-        one_by_one = self.compiler.compile
+        compile_serially = self.compiler.compile
         with ThreadPoolExecutor(cores) as pool:
 
-            def side_by_side(sources: list[str], **options: Any) -> list[str]:
-                done = pool.map(lambda source: one_by_one([source], **options), sources)
-                return [made for objects in done for made in objects]
+            def compile_in_parallel(sources: list[str], **options: Any) -> list[str]:
+                results = pool.map(lambda source: compile_serially([source], **options), sources)
+                return [path for objects in results for path in objects]
 
-            self.compiler.compile = side_by_side
+            self.compiler.compile = compile_in_parallel
             super().build_extensions()
 
-    def _remove_earlier(self) -> None:
+    def _remove_stale_extensions(self) -> None:
         """What an earlier build left: in the checkout all, which must not run with what follows; in
         the folder where it was compiled, the modules that are no longer on the list."""
-        place = Path(self.build_lib)
-        wanted = {place / self.get_ext_filename(module.name) for module in self.extensions}
-        old = set(place.rglob("*.so")) - wanted
+        build_dir = Path(self.build_lib)
+        expected = {build_dir / self.get_ext_filename(module.name) for module in self.extensions}
+        stale = set(build_dir.rglob("*.so")) - expected
         if self.inplace:
-            old.update(PACKAGE.parent.rglob("*.so"), PACKAGE.glob("_compiled.*"))
-        for built in old:
-            built.unlink()
+            stale.update(PACKAGE_DIR.parent.rglob("*.so"), PACKAGE_DIR.glob("_compiled.*"))
+        for path in stale:
+            path.unlink()
 
 
 main()

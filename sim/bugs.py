@@ -1,7 +1,7 @@
 """Bugs, planted one at a time into the code under test, to see that they would be found.
 
 Each is a small change that somebody could have made, or has made in some implementation of Raft or
-of a key-value store. ``within`` is the number of seeds in which it must be found.
+of a key-value store. ``max_seeds`` is the number of seeds in which it must be found.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from kvorum.common import errors
 from kvorum.common.h2.server.http import text_response
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import Index, LeaseID
-from kvorum.member.backend import Backend, CorruptRecord, reading
-from kvorum.member.backend.foreign import ForeignDatabase
+from kvorum.member.backend import Backend, CorruptRecordError, reading
+from kvorum.member.backend.foreign import ReadOnlyDatabase
 from kvorum.member.backend.reading import BackendReader
 from kvorum.member.bootstrap import restart
 from kvorum.member.ipc.connection import ProcessConnection
 from kvorum.member.lease.lessor import Lessor
 from kvorum.member.mvcc import indexer
 from kvorum.member.mvcc.index import LayeredIndex
-from kvorum.member.mvcc.indexer import Indexer
-from kvorum.member.mvcc.layer import Layer
-from kvorum.member.mvcc.reading import Moment
+from kvorum.member.mvcc.indexer import IndexFileManager
+from kvorum.member.mvcc.layer import Memtable
+from kvorum.member.mvcc.reading import StoreSnapshot
 from kvorum.member.mvcc.store import WriteTxn
 from kvorum.member.mvcc.watch.hub import WatchHub
 from kvorum.member.mvcc.watch.stream import WatchStream
@@ -38,77 +38,77 @@ from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import NO_LIMIT, ConfState, EntryID, HardState, MsgType, StateType
 from kvorum.member.server.apply import meta
 from kvorum.member.server.apply.entries import StateMachine
-from kvorum.member.server.cluster.cluster_work import ClusterWork
+from kvorum.member.server.cluster.cluster_work import ClusterCoordinator
 from kvorum.member.server.consensus import raftnode
 from kvorum.member.server.consensus.message_filter import MessageFilter
-from kvorum.member.server.consensus.reads import LinearizableReads
+from kvorum.member.server.consensus.reads import LinearizableReadQueue
 from kvorum.member.server.disk import logwriter
-from kvorum.member.server.disk.logwriter import LogWriter
+from kvorum.member.server.disk.logwriter import WALWriter
 from kvorum.member.server.kv import txn as txns
-from kvorum.member.server.kv.operations import take_apart
-from kvorum.member.server.reactions import Reactions
+from kvorum.member.server.kv.operations import flatten_txn
+from kvorum.member.server.reactions import EventDispatcher
 from kvorum.member.server.repair import replace_db
 from kvorum.member.server.repair.log_loss import LogLossDetector
-from kvorum.member.server.repair.manifest import Manifest
+from kvorum.member.server.repair.manifest import DataDirManifest
 from kvorum.member.server.repair.records import RecordRepairer
 from kvorum.member.server.repair.rejoin import MemberReplacer
 from kvorum.member.server.snapshots import sending
 from kvorum.member.wal.encoder import Encoder
-from kvorum.member.wal.reading import Collector, read_log
+from kvorum.member.wal.reading import RecordCollector, read_log
 from sim.network import SimTransport
-from sim.system import Os
+from sim.system import FakeOs
 
-Plant = Callable[["Patches"], None]
+Injector = Callable[["MonkeyPatcher"], None]
 
 
-class Patches:
+class MonkeyPatcher:
     """What was changed, and how to change it back."""
 
     def __init__(self) -> None:
-        self._undo: list[tuple[Any, str, Any]] = []
+        self._originals: list[tuple[Any, str, Any]] = []
 
-    def set(self, owner: Any, name: str, value: object) -> None:
-        self._undo.append((owner, name, vars(owner)[name]))
+    def set_attribute(self, owner: Any, name: str, value: object) -> None:
+        self._originals.append((owner, name, vars(owner)[name]))
         setattr(owner, name, value)
 
-    def wrap(self, owner: Any, name: str, made: Callable[[Any], object]) -> None:
+    def wrap_attribute(self, owner: Any, name: str, make_wrapper: Callable[[Any], object]) -> None:
         """Replace something by what is made of it."""
-        self.set(owner, name, made(vars(owner)[name]))
+        self.set_attribute(owner, name, make_wrapper(vars(owner)[name]))
 
     def undo(self) -> None:
-        for owner, name, value in reversed(self._undo):
+        for owner, name, value in reversed(self._originals):
             setattr(owner, name, value)
 
 
 @dataclass(frozen=True, slots=True)
-class Bug:
+class InjectableBug:
     name: str
-    what: str
-    within: int
-    plant: Plant
-    fault: str = ""
+    description: str
+    max_seeds: int
+    injector: Injector
+    required_fault: str = ""
     """Only seeds with this fault count, because the others cannot find the bug."""
 
     @contextmanager
-    def planted(self) -> Iterator[None]:
-        patches = Patches()
+    def inject(self) -> Iterator[None]:
+        patches = MonkeyPatcher()
         try:
-            self.plant(patches)
+            self.injector(patches)
             yield
         finally:
             patches.undo()
 
 
-BUGS: Final[dict[str, Bug]] = {}
+BUGS: Final[dict[str, InjectableBug]] = {}
 
 
-def bug(name: str, within: int, fault: str = "") -> Callable[[Plant], Plant]:
+def register_bug(name: str, max_seeds: int, fault: str = "") -> Callable[[Injector], Injector]:
     """Register a bug; its docstring says what it is."""
 
-    def register(plant: Plant) -> Plant:
-        what = " ".join((plant.__doc__ or "").split())
-        BUGS[name] = Bug(name, what, within, plant, fault)
-        return plant
+    def register(injector: Injector) -> Injector:
+        description = " ".join((injector.__doc__ or "").split())
+        BUGS[name] = InjectableBug(name, description, max_seeds, injector, fault)
+        return injector
 
     return register
 
@@ -116,108 +116,114 @@ def bug(name: str, within: int, fault: str = "") -> Callable[[Plant], Plant]:
 # Connections
 
 
-@bug("failed-dial-outweighs-streams", within=30)
-def _failed_dial_outweighs_streams(p: Patches) -> None:
+@register_bug("failed-dial-outweighs-streams", max_seeds=30)
+def _inject_peer_down_after_failed_dial(patcher: MonkeyPatcher) -> None:
     """A peer that cannot be dialled counts as gone, though it has dialled us."""
 
-    def made(deactivate: Any) -> Any:
-        def hasty(self: PeerStatus, action: str, source: str, reason: object) -> None:
-            self.in_touch, kept = lambda: False, self.in_touch
+    def make_wrapper(deactivate: Any) -> Any:
+        def mutant(self: PeerStatus, action: str, source: str, reason: object) -> None:
+            self.has_working_stream, original = lambda: False, self.has_working_stream
             deactivate(self, action, source, reason)
-            self.in_touch = kept
+            self.has_working_stream = original
 
-        return hasty
+        return mutant
 
-    p.wrap(PeerStatus, "deactivate", made)
+    patcher.wrap_attribute(PeerStatus, "deactivate", make_wrapper)
 
 
 # The log
 
 
-@bug("fsync-skipped", within=20)
-def _fsync_skipped(p: Patches) -> None:
+@register_bug("fsync-skipped", max_seeds=20)
+def _inject_skipped_fsync(patcher: MonkeyPatcher) -> None:
     """The log is written and not synced before it is answered."""
-    p.set(Os, "fdatasync", lambda self, fd: None)
+    patcher.set_attribute(FakeOs, "fdatasync", lambda self, fd: None)
 
 
-@bug("written-not-told", within=20)
-def _written_not_told(p: Patches) -> None:
+@register_bug("written-not-told", max_seeds=20)
+def _inject_lost_write_callback(patcher: MonkeyPatcher) -> None:
     """Nobody is told of a write behind which another one waits."""
 
-    def made(synced: Any) -> Any:
-        def forgetful(self: LogWriter, error: OSError | None) -> None:
-            if self._waiting:
-                self._syncing = [lambda result: None]
+    def make_wrapper(synced: Any) -> Any:
+        def mutant(self: WALWriter, error: OSError | None) -> None:
+            if self._queue:
+                self._sync_callbacks = [lambda result: None]
             synced(self, error)
 
-        return forgetful
+        return mutant
 
-    p.wrap(LogWriter, "_synced", made)
+    patcher.wrap_attribute(WALWriter, "_on_aio_sync_done", make_wrapper)
 
 
-@bug("each-write-synced-alone", within=50)
-def _each_write_synced_alone(p: Patches) -> None:
+@register_bug("each-write-synced-alone", max_seeds=50)
+def _inject_unbatched_fsyncs(patcher: MonkeyPatcher) -> None:
     """What waits for a slow disk gets there one by one, and its member never catches up."""
-    p.set(logwriter, "MERGED_BYTES", 0)
+    patcher.set_attribute(logwriter, "MAX_MERGED_BYTES", 0)
 
 
-@bug("written-two-ways-at-once", within=20)
-def _written_two_ways_at_once(p: Patches) -> None:
+@register_bug("written-two-ways-at-once", max_seeds=20)
+def _inject_concurrent_wal_writes(patcher: MonkeyPatcher) -> None:
     """A batch is written on the loop while the log's thread has another one to write."""
 
-    def write(self: LogWriter, batch: Any, done: Any) -> None:
-        if self._kernel is not None and not self._syncing and self._suits_loop([batch]):
-            self._write_and_sync([batch], [done], self._kernel)
+    def write(self: WALWriter, batch: Any, done: Any) -> None:
+        if (
+            self._aio is not None
+            and not self._sync_callbacks
+            and self._can_write_on_event_loop([batch])
+        ):
+            self._write_and_start_aio_sync([batch], [done], self._aio)
         else:
             original(self, batch, done)
 
-    original = LogWriter.write
-    p.set(LogWriter, "write", write)
+    original = WALWriter.write
+    patcher.set_attribute(WALWriter, "write", write)
 
 
-@bug("vote-not-logged", within=20)
-def _vote_not_logged(p: Patches) -> None:
+@register_bug("vote-not-logged", max_seeds=20)
+def _inject_unpersisted_vote(patcher: MonkeyPatcher) -> None:
     """The term is logged, who got the vote is not."""
     encode = Encoder.encode
 
-    def forgetful(self: Encoder, state: HardState | None, entries: Sequence[Any]) -> Any:
+    def mutant(self: Encoder, state: HardState | None, entries: Sequence[Any]) -> Any:
         return encode(self, state and state._replace(vote=0), entries)  # type: ignore[arg-type]
 
-    p.set(Encoder, "encode", forgetful)
+    patcher.set_attribute(Encoder, "encode", mutant)
 
 
-@bug("append-answered-early", within=20)
-def _append_answered_early(p: Patches) -> None:
+@register_bug("append-answered-early", max_seeds=20)
+def _inject_append_ack_before_fsync(patcher: MonkeyPatcher) -> None:
     """A follower acknowledges entries that are on their way to its disk."""
-    _early(p, MsgType.APP_RESP)
+    _send_before_persisting(patcher, MsgType.APP_RESP)
 
 
-@bug("vote-answered-early", within=50, fault="ambush")
-def _vote_answered_early(p: Patches) -> None:
+@register_bug("vote-answered-early", max_seeds=50, fault="ambush")
+def _inject_vote_response_before_fsync(patcher: MonkeyPatcher) -> None:
     """A vote is given before it is on disk."""
-    _early(p, MsgType.VOTE_RESP)
+    _send_before_persisting(patcher, MsgType.VOTE_RESP)
 
 
-@bug("votes-asked-for-early", within=100)
-def _votes_asked_for_early(p: Patches) -> None:
+@register_bug("votes-asked-for-early", max_seeds=100)
+def _inject_vote_request_before_fsync(patcher: MonkeyPatcher) -> None:
     """A candidate asks for votes while its own is on its way to its disk."""
-    p.set(raftnode, "_hold_vote_requests", lambda messages, write: messages)
+    patcher.set_attribute(
+        raftnode, "_defer_vote_requests_until_persisted", lambda messages, write: messages
+    )
 
 
-def _early(p: Patches, kind: MsgType) -> None:
+def _send_before_persisting(patcher: MonkeyPatcher, kind: MsgType) -> None:
     send = core.Raft.send
 
-    def hasty(self: core.Raft, m: Any) -> None:
+    def mutant(self: core.Raft, m: Any) -> None:
         send(self, m)
-        held = self.msgs_after_append
-        if m.type is kind and m.to != self.id and held and held[-1] is m:
-            self.msgs.append(held.pop())
+        deferred = self.msgs_after_append
+        if m.type is kind and m.to != self.id and deferred and deferred[-1] is m:
+            self.msgs.append(deferred.pop())
 
-    p.set(core.Raft, "send", hasty)
+    patcher.set_attribute(core.Raft, "send", mutant)
 
 
-@bug("tail-not-cut-in-memory", within=200)
-def _tail_not_cut_in_memory(p: Patches) -> None:
+@register_bug("tail-not-cut-in-memory", max_seeds=200)
+def _inject_untruncated_log_in_memory(patcher: MonkeyPatcher) -> None:
     """Entries that replace others leave what comes after them in place."""
 
     def append(self: MemoryStorage, entries: Sequence[Any]) -> None:
@@ -226,100 +232,102 @@ def _tail_not_cut_in_memory(p: Patches) -> None:
             entries = entries[max(0, self._first - entries[0].index) :]
             self._entries[offset : offset + len(entries)] = entries
 
-    p.set(MemoryStorage, "append", append)
+    patcher.set_attribute(MemoryStorage, "append", append)
 
 
-@bug("tail-not-cut-at-start", within=50)
-def _tail_not_cut_at_start(p: Patches) -> None:
+@register_bug("tail-not-cut-at-start", max_seeds=50)
+def _inject_untruncated_log_on_restart(patcher: MonkeyPatcher) -> None:
     """When the log is read again, an entry replaces another one, and those after it stay. The check
     that would drop them for their lower terms is missing, too."""
 
-    def add_entry(self: Collector, entry: Any) -> None:
-        position = entry.index - self._start.index - 1
+    def add_entry(self: RecordCollector, entry: Any) -> None:
+        position = entry.index - self._start_snapshot.index - 1
         if position >= 0:
             self._entries[position : position + 1] = [entry]
         self.last_index = entry.index
 
-    p.set(Collector, "_add_entry", add_entry)
-    p.set(restart, "without_leftovers", lambda entries, start: entries)
+    patcher.set_attribute(RecordCollector, "_add_entry", add_entry)
+    patcher.set_attribute(restart, "drop_stale_entries", lambda entries, start: entries)
 
 
-@bug("unstable-taken-for-stable", within=200)
-def _unstable_taken_for_stable(p: Patches) -> None:
+@register_bug("unstable-taken-for-stable", max_seeds=200)
+def _inject_unstable_entries_marked_stable(patcher: MonkeyPatcher) -> None:
     """The word that a write is done counts for entries that have replaced the written ones."""
 
-    def made(persisted: Any) -> Any:
-        def gullible(self: RawNode, write: Any) -> Any:
-            log, last, write.last = self.raft.log, write.last, None
+    def make_wrapper(persisted: Any) -> Any:
+        def mutant(self: RawNode, write: Any) -> Any:
+            log, last, write.last_entry_id = self.raft.log, write.last_entry_id, None
             released = persisted(self, write)
             if last is not None and log.offset <= last.index <= log.last_index():
-                log._term_before = log.unstable[last.index - log.offset].term
+                log._term_before_offset = log.unstable[last.index - log.offset].term
                 del log.unstable[: last.index - log.offset + 1]
                 log.offset = Index(last.index + 1)
                 log.unwritten = max(log.unwritten, log.offset)
             return released
 
-        return gullible
+        return mutant
 
-    p.wrap(RawNode, "persisted", made)
+    patcher.wrap_attribute(RawNode, "on_persisted", make_wrapper)
 
 
 # Elections and commits
 
 
-@bug("vote-counted-twice", within=50)
-def _vote_counted_twice(p: Patches) -> None:
+@register_bug("vote-counted-twice", max_seeds=50)
+def _inject_double_counted_vote(patcher: MonkeyPatcher) -> None:
     """Somebody's vote counts for two."""
 
     def majority_vote(voters: quorum.Voters, votes: Any) -> quorum.VoteResult:
         granted = sum(votes.get(voter, False) for voter in voters)
         if granted and len(voters) > 1:
             votes = {**votes, next(v for v in sorted(voters, reverse=True)): True}
-        return count(voters, votes)
+        return original(voters, votes)
 
-    count = quorum.majority_vote
-    p.set(quorum, "majority_vote", majority_vote)
+    original = quorum.tally_majority_vote
+    patcher.set_attribute(quorum, "tally_majority_vote", majority_vote)
 
 
-@bug("votes-for-anybody", within=20)
-def _votes_for_anybody(p: Patches) -> None:
+@register_bug("votes-for-anybody", max_seeds=20)
+def _inject_vote_without_log_check(patcher: MonkeyPatcher) -> None:
     """Votes are given without a look at how much the candidate has."""
-    p.set(RaftLog, "is_up_to_date", lambda self, other: True)
+    patcher.set_attribute(RaftLog, "is_up_to_date", lambda self, other: True)
 
 
-@bug("two-votes-a-term", within=100)
-def _two_votes_a_term(p: Patches) -> None:
+@register_bug("two-votes-a-term", max_seeds=100)
+def _inject_two_votes_per_term(patcher: MonkeyPatcher) -> None:
     """Whoever asks gets the vote, even if somebody else has got it."""
 
-    def on_vote_request(original: Any) -> Any:
-        def generous(r: Any, m: Any) -> None:
+    def make_wrapper(original: Any) -> Any:
+        def mutant(r: Any, m: Any) -> None:
             if m.type is MsgType.VOTE:
                 r.vote = m.from_
             original(r, m)
 
-        return generous
+        return mutant
 
-    generous = on_vote_request(election.on_vote_request)
+    mutant = make_wrapper(election.on_vote_request)
     for kind in (MsgType.VOTE, MsgType.PRE_VOTE):
-        _set_item(p, step._ANY_ROLE, kind, generous)
+        _patch_dict_item(patcher, step._COMMON_HANDLERS, kind, mutant)
 
 
-def _set_item(p: Patches, table: dict[Any, Any], key: object, value: object) -> None:
+def _patch_dict_item(
+    patcher: MonkeyPatcher, table: dict[Any, Any], key: object, value: object
+) -> None:
     class Cell:
         """A place in a table, as something that has attributes."""
 
-    class Table:
+    class DictItemProxy:
         def __setattr__(self, name: str, new: object) -> None:
             table[key] = new
 
         def __init__(self) -> None:
             self.__dict__["value"] = table[key]
 
-    p.set(Table(), "value", value)
+    patcher.set_attribute(DictItemProxy(), "value", value)
 
 
-@bug("old-term-committed", within=200)
-def _old_term_committed(p: Patches) -> None:
+@register_bug("old-term-committed", max_seeds=200)
+def _inject_old_term_commit(patcher: MonkeyPatcher) -> None:
     """An entry of an older term is committed by counting who has it (figure 8 of the paper)."""
 
     def maybe_commit(self: RaftLog, at: EntryID) -> bool:
@@ -328,115 +336,125 @@ def _old_term_committed(p: Patches) -> None:
             return True
         return False
 
-    p.set(RaftLog, "maybe_commit", maybe_commit)
+    patcher.set_attribute(RaftLog, "maybe_commit", maybe_commit)
 
 
-@bug("learner-counted", within=100)
-def _learner_counted(p: Patches) -> None:
+@register_bug("learner-counted", max_seeds=100)
+def _inject_learner_in_quorum(patcher: MonkeyPatcher) -> None:
     """What a learner has counts for the majority."""
 
     def committed(self: tracker.ProgressTracker) -> Index:
-        matches = sorted((one.match for one in self.progress.values()), reverse=True)
+        matches = sorted((progress.match for progress in self.progress.values()), reverse=True)
         return Index(matches[len(self.config.voters) // 2])
 
-    p.set(tracker.ProgressTracker, "committed", committed)
+    patcher.set_attribute(tracker.ProgressTracker, "committed_index", committed)
 
 
-@bug("half-is-a-majority", within=20)
-def _half_is_a_majority(p: Patches) -> None:
+@register_bug("half-is-a-majority", max_seeds=20)
+def _inject_half_as_majority(patcher: MonkeyPatcher) -> None:
     """Of four voters two are enough to commit."""
 
     def majority_index(voters: quorum.Voters, acked: Any) -> int:
         ordered = sorted([acked.get(voter, 0) for voter in voters])
         return ordered[len(ordered) // 2] if ordered else NO_LIMIT
 
-    p.set(quorum, "majority_index", majority_index)
+    patcher.set_attribute(quorum, "compute_majority_index", majority_index)
 
 
-@bug("old-leader-obeyed", within=100)
-def _old_leader_obeyed(p: Patches) -> None:
+@register_bug("old-leader-obeyed", max_seeds=100)
+def _inject_stale_leader_appends(patcher: MonkeyPatcher) -> None:
     """Entries of a leader of an older term are taken."""
 
-    def made(on_older_term: Any) -> Any:
-        def obedient(r: Any, m: Any) -> None:
+    def make_wrapper(on_older_term: Any) -> Any:
+        def mutant(r: Any, m: Any) -> None:
             if m.type is MsgType.APP and r.state is StateType.FOLLOWER:
                 following.on_append(r, m)
             else:
                 on_older_term(r, m)
 
-        return obedient
+        return mutant
 
-    p.wrap(step, "_on_older_term", made)
+    patcher.wrap_attribute(step, "_on_older_term", make_wrapper)
 
 
 # Members
 
 
-@bug("learners-restart-as-voters", within=200)
-def _learners_restart_as_voters(p: Patches) -> None:
+@register_bug("learners-restart-as-voters", max_seeds=200)
+def _inject_learners_restart_as_voters(patcher: MonkeyPatcher) -> None:
     """After a restart a member takes learners for voters."""
-    p.set(
+    patcher.set_attribute(
         restart,
         "ConfState",
         lambda voters=(), learners=(): ConfState(tuple(sorted({*voters, *learners}))),
     )
 
 
-@bug("removal-not-counted", within=100)
-def _removal_not_counted(p: Patches) -> None:
+@register_bug("removal-not-counted", max_seeds=100)
+def _inject_removed_member_in_quorum(patcher: MonkeyPatcher) -> None:
     """A member that is removed leaves the list, and stays among those who decide."""
-    p.set(confchange._Draft, "_remove", lambda self, member: None)
+    patcher.set_attribute(confchange._ConfigBuilder, "_remove_member", lambda self, member: None)
 
 
 # Reads
 
 
-@bug("read-without-quorum", within=200)
-def _read_without_quorum(p: Patches) -> None:
+@register_bug("read-without-quorum", max_seeds=200)
+def _inject_read_without_quorum(patcher: MonkeyPatcher) -> None:
     """A leader answers a read index without asking whether it still leads."""
-    p.set(reads, "_confirm", lambda r, m: reads._answer(r, m, r.log.committed))
+    patcher.set_attribute(
+        reads, "_confirm_read", lambda r, m: reads._send_read_index_response(r, m, r.log.committed)
+    )
 
 
-@bug("read-before-first-commit", within=200)
-def _read_before_first_commit(p: Patches) -> None:
+@register_bug("read-before-first-commit", max_seeds=200)
+def _inject_read_before_first_commit(patcher: MonkeyPatcher) -> None:
     """A new leader answers with a commit index that it has from before."""
-    _set_item(p, step._BY_ROLE[StateType.LEADER], MsgType.READ_INDEX, reads._confirm)
+    _patch_dict_item(
+        patcher, step._HANDLERS_BY_ROLE[StateType.LEADER], MsgType.READ_INDEX, reads._confirm_read
+    )
 
 
-@bug("read-before-applied", within=100)
-def _read_before_applied(p: Patches) -> None:
+@register_bug("read-before-applied", max_seeds=100)
+def _inject_read_before_apply(patcher: MonkeyPatcher) -> None:
     """A read is answered when its index is known, applied or not."""
-    release = LinearizableReads.release
-    p.set(LinearizableReads, "release", lambda self, applied: release(self, Index(1 << 62)))
+    release = LinearizableReadQueue.serve_ready_reads
+    patcher.set_attribute(
+        LinearizableReadQueue,
+        "serve_ready_reads",
+        lambda self, applied: release(self, Index(1 << 62)),
+    )
 
 
-@bug("serializable-for-all", within=20)
-def _serializable_for_all(p: Patches) -> None:
+@register_bug("serializable-for-all", max_seeds=20)
+def _inject_always_serializable_reads(patcher: MonkeyPatcher) -> None:
     """All reads are answered from what is here."""
-    p.set(LinearizableReads, "read", lambda self, run, request, caller: run(request, caller))
+    patcher.set_attribute(
+        LinearizableReadQueue, "read", lambda self, run, request, caller: run(request, caller)
+    )
 
 
 # Applying, snapshots, restarts
 
 
-@bug("applied-twice", within=20)
-def _applied_twice(p: Patches) -> None:
+@register_bug("applied-twice", max_seeds=20)
+def _inject_double_apply(patcher: MonkeyPatcher) -> None:
     """After a restart the last few entries are applied again."""
-    read = meta.read_applied
+    read = meta.read_consistent_index
 
-    def behind(backend: Any) -> Any:
+    def mutant(backend: Any) -> Any:
         index, term = read(backend)
         return Index(max(0, index - 3)), term
 
-    p.set(restart, "read_applied", behind)
+    patcher.set_attribute(restart, "read_consistent_index", mutant)
 
 
-@bug("index-commits-apart", within=20)
-def _index_commits_apart(p: Patches) -> None:
+@register_bug("index-commits-apart", max_seeds=20)
+def _inject_late_consistent_index(patcher: MonkeyPatcher) -> None:
     """How far the backend reaches is written with the commit after the one it belongs to."""
 
-    def take(original: Any) -> Any:
-        def late(self: Backend) -> Any:
+    def make_wrapper(original: Any) -> Any:
+        def mutant(self: Backend) -> Any:
             hook, self.pre_commit = self.pre_commit, lambda: None
             try:
                 batches = original(self)
@@ -445,17 +463,17 @@ def _index_commits_apart(p: Patches) -> None:
             hook()
             return batches
 
-        return late
+        return mutant
 
-    p.wrap(Backend, "take", take)
+    patcher.wrap_attribute(Backend, "take_pending_writes", make_wrapper)
 
 
-@bug("index-believed-unseen", within=50)
-def _index_believed_unseen(p: Patches) -> None:
+@register_bug("index-believed-unseen", max_seeds=50)
+def _inject_key_index_ahead_of_database(patcher: MonkeyPatcher) -> None:
     """The index of the keys is written before its records are on disk, and a start believes it."""
 
-    def made(write: Any) -> Any:
-        async def hasty(self: Any) -> None:
+    def make_wrapper(write: Any) -> Any:
+        async def mutant(self: Any) -> None:
             async def commit() -> None: ...
 
             backend = self._backend
@@ -465,49 +483,51 @@ def _index_believed_unseen(p: Patches) -> None:
             finally:
                 vars(backend).pop("commit", None)  # two writes may overlap
 
-        return hasty
+        return mutant
 
-    p.wrap(Indexer, "_write", made)
-    p.set(Indexer, "_is_ours", lambda self, reached, finished: True)
+    patcher.wrap_attribute(IndexFileManager, "_flush", make_wrapper)
+    patcher.set_attribute(
+        IndexFileManager, "_matches_database", lambda self, reached, finished: True
+    )
 
 
-@bug("index-forgets-too-much", within=50)
-def _index_forgets_too_much(p: Patches) -> None:
+@register_bug("index-forgets-too-much", max_seeds=50)
+def _inject_key_index_overcompaction(patcher: MonkeyPatcher) -> None:
     """After a compaction the index also forgets what the next one would have to know."""
 
-    def made(forget: Any) -> Any:
+    def make_wrapper(forget: Any) -> Any:
         return lambda tables, name, start, main: forget(tables, name, start, main + 5)
 
-    p.wrap(indexer, "forget", made)
+    patcher.wrap_attribute(indexer, "prune_compacted_rows", make_wrapper)
 
 
-@bug("lag-of-the-index-seen", within=50)
-def _lag_of_the_index_seen(p: Patches) -> None:
+@register_bug("lag-of-the-index-seen", max_seeds=50)
+def _inject_reads_skip_frozen_index(patcher: MonkeyPatcher) -> None:
     """Reads do not look into what is being written to the index's file."""
 
-    def made(freeze: Any) -> Any:
-        def blind(self: LayeredIndex) -> Layer:
-            layer: Layer = freeze(self)
-            self._old = Layer()
+    def make_wrapper(freeze: Any) -> Any:
+        def mutant(self: LayeredIndex) -> Memtable:
+            layer: Memtable = freeze(self)
+            self._frozen = Memtable()
             return layer
 
-        return blind
+        return mutant
 
-    p.wrap(LayeredIndex, "freeze", made)
+    patcher.wrap_attribute(LayeredIndex, "freeze_memtable", make_wrapper)
 
 
-@bug("snapshot-of-another-index", within=50)
-def _snapshot_of_another_index(p: Patches) -> None:
+@register_bug("snapshot-of-another-index", max_seeds=50)
+def _inject_wrong_snapshot_index(patcher: MonkeyPatcher) -> None:
     """A snapshot is sent under the index that was asked for, and not that of the database."""
-    p.set(sending, "_complete", lambda message, *rest: message)
+    patcher.set_attribute(sending, "_build_snapshot_message", lambda message, *rest: message)
 
 
-@bug("snapshot-without-leases", within=50)
-def _snapshot_without_leases(p: Patches) -> None:
+@register_bug("snapshot-without-leases", max_seeds=50)
+def _inject_stale_leases_after_snapshot(patcher: MonkeyPatcher) -> None:
     """Whoever takes over a snapshot keeps the leases that it had."""
 
-    def made(take_over: Any) -> Any:
-        def forgetful(self: Any, snapshot: Any) -> None:
+    def make_wrapper(take_over: Any) -> Any:
+        def mutant(self: Any, snapshot: Any) -> None:
             lessor = self._state.lessor
             restore, lessor.restore = lessor.restore, lambda records: None
             try:
@@ -515,288 +535,292 @@ def _snapshot_without_leases(p: Patches) -> None:
             finally:
                 lessor.restore = restore
 
-        return forgetful
+        return mutant
 
-    p.wrap(Reactions, "take_over", made)
+    patcher.wrap_attribute(EventDispatcher, "restore_from_snapshot", make_wrapper)
 
 
-@bug("proposal-sent-twice", within=20)
-def _proposal_sent_twice(p: Patches) -> None:
+@register_bug("proposal-sent-twice", max_seeds=20)
+def _inject_duplicate_proposals(patcher: MonkeyPatcher) -> None:
     """The transport sends a message again of which it does not know whether it arrived."""
 
-    def made(send: Any) -> Any:
-        def insistent(self: Any, messages: Sequence[Any]) -> None:
+    def make_wrapper(send: Any) -> Any:
+        def mutant(self: Any, messages: Sequence[Any]) -> None:
             send(self, messages)
             send(self, [m for m in messages if m.type is MsgType.PROP])
 
-        return insistent
+        return mutant
 
-    p.wrap(SimTransport, "send", made)
+    patcher.wrap_attribute(SimTransport, "send", make_wrapper)
 
 
-@bug("compare-on-own-clock", within=20)
-def _compare_on_own_clock(p: Patches) -> None:
+@register_bug("compare-on-own-clock", max_seeds=20)
+def _inject_nondeterministic_txn(patcher: MonkeyPatcher) -> None:
     """A member lets something of its own decide how a transaction ends."""
 
-    def made(choose: Any) -> Any:
-        def moody(store: Any, steps: Any) -> Any:
+    def make_wrapper(choose: Any) -> Any:
+        def mutant(store: Any, steps: Any) -> Any:
             txn = steps[0][1]
-            if store.backend.commits % 40 == 39 and txn.failure:
+            if store.backend.commit_count % 40 == 39 and txn.failure:
                 txn = pb.TxnRequest(failure=txn.failure, compare=txn.compare)
                 txn.success.extend(txn.failure)
-                steps = take_apart(txn)
+                steps = flatten_txn(txn)
             return choose(store, steps)
 
-        return moody
+        return mutant
 
-    p.wrap(txns, "choose_branches", made)
+    patcher.wrap_attribute(txns, "choose_txn_branches", make_wrapper)
 
 
 # The sidecar
 
 
-@bug("sidecar-told-backwards", within=50)
-def _sidecar_told_backwards(p: Patches) -> None:
+@register_bug("sidecar-told-backwards", max_seeds=50)
+def _inject_reordered_sidecar_messages(patcher: MonkeyPatcher) -> None:
     """What is told to the sidecar in one turn arrives in the wrong order."""
 
-    def made(flush: Any) -> Any:
-        def backwards(self: ProcessConnection) -> None:
-            self._unsent.reverse()
+    def make_wrapper(flush: Any) -> Any:
+        def mutant(self: ProcessConnection) -> None:
+            self._outbox.reverse()
             flush(self)
 
-        return backwards
+        return mutant
 
-    p.wrap(ProcessConnection, "_flush", made)
+    patcher.wrap_attribute(ProcessConnection, "_flush", make_wrapper)
 
 
-@bug("sidecar-opens-records-first", within=50)
-def _sidecar_opens_records_first(p: Patches) -> None:
+@register_bug("sidecar-opens-records-first", max_seeds=50)
+def _inject_stale_sidecar_records(patcher: MonkeyPatcher) -> None:
     """The sidecar reads an index that is newer than the records."""
 
-    def made(begin: Any) -> Any:
-        def late(self: Any, database: Any) -> None:
+    def make_wrapper(begin: Any) -> Any:
+        def mutant(self: Any, database: Any) -> None:
             begin(self, database)
-            if isinstance(database, ForeignDatabase):
+            if isinstance(database, ReadOnlyDatabase):
                 self.__dict__.setdefault("former", []).append(self._txn)
-                self._txn = self.former[-2:][0]
+                self._txn = self.previous_id[-2:][0]
                 self._get = self._txn.get
 
-        return late
+        return mutant
 
-    p.wrap(BackendReader, "begin_read", made)
+    patcher.wrap_attribute(BackendReader, "begin_read", make_wrapper)
 
 
 # Watches and leases
 
 
-@bug("watch-skips-one", within=20)
-def _watch_skips_one(p: Patches) -> None:
+@register_bug("watch-skips-one", max_seeds=20)
+def _inject_skipped_watch_revision(patcher: MonkeyPatcher) -> None:
     """A watch that goes on in the past leaves out the first revision."""
 
-    def made(admit: Any) -> Any:
-        def hasty(self: Any, watcher: Any, start: int, *, notices: bool) -> None:
-            late = start + 1 if 0 < start <= self.rev else start
-            admit(self, watcher, late, notices=notices)
+    def make_wrapper(admit: Any) -> Any:
+        def mutant(self: Any, watcher: Any, start: int, *, notices: bool) -> None:
+            shifted_start = start + 1 if 0 < start <= self.rev else start
+            admit(self, watcher, shifted_start, progress_notify=notices)
 
-        return hasty
+        return mutant
 
-    p.wrap(WatchHub, "admit", made)
+    patcher.wrap_attribute(WatchHub, "add_watcher", make_wrapper)
 
 
-@bug("watch-repeats-one", within=20)
-def _watch_repeats_one(p: Patches) -> None:
+@register_bug("watch-repeats-one", max_seeds=20)
+def _inject_repeated_watch_revision(patcher: MonkeyPatcher) -> None:
     """A watch that has caught up is sent the last revision once more."""
 
-    def made(ride: Any) -> Any:
-        def repeating(self: Any, watcher: Any, batch: Any) -> None:
-            pending = watcher.crowd.spot.pending
-            places = [each for each in pending if batch.rev(each) >= watcher.next_rev]
+    def make_wrapper(ride: Any) -> Any:
+        def mutant(self: Any, watcher: Any, batch: Any) -> None:
+            pending = watcher.bucket.watched_range.pending
+            positions = [
+                position for position in pending if batch.revision_at(position) >= watcher.next_rev
+            ]
             ride(self, watcher, batch)
-            if places and watcher.state is WatcherState.SYNCED:
-                self._send(watcher, batch.responses(watcher.kind, places[-1:]))
+            if positions and watcher.state is WatcherState.SYNCED:
+                self._send_responses(watcher, batch.get_responses(watcher.flags, positions[-1:]))
 
-        return repeating
+        return mutant
 
-    p.wrap(WatchHub, "_ride", made)
+    patcher.wrap_attribute(WatchHub, "_catch_up_watcher", make_wrapper)
 
 
-@bug("watch-forgets-a-snapshot", within=200)
-def _watch_forgets_a_snapshot(p: Patches) -> None:
+@register_bug("watch-forgets-a-snapshot", max_seeds=200)
+def _inject_watch_gap_after_snapshot(patcher: MonkeyPatcher) -> None:
     """Watches go on after a snapshot as if nothing had happened before it."""
 
     def restore(self: Any) -> None:
         self.rev = self._store.rev
 
-    p.set(WatchHub, "restore", restore)
+    patcher.set_attribute(WatchHub, "restore", restore)
 
 
-@bug("progress-for-all", within=20)
-def _progress_for_all(p: Patches) -> None:
+@register_bug("progress-for-all", max_seeds=20)
+def _inject_early_progress_notification(patcher: MonkeyPatcher) -> None:
     """A progress notice is sent although a watch is still catching up."""
 
     def progress(self: WatchStream) -> None:
         if self.watchers:
-            self.send(self._hub.reply_header() + b"\x10" + b"\xff" * 9 + b"\x01")
+            self.send(self._hub.encode_reply_header() + b"\x10" + b"\xff" * 9 + b"\x01")
 
-    p.set(WatchStream, "progress", progress)
+    patcher.set_attribute(WatchStream, "request_progress", progress)
 
 
-@bug("lease-ends-key-by-key", within=20)
-def _lease_ends_key_by_key(p: Patches) -> None:
+@register_bug("lease-ends-key-by-key", max_seeds=20)
+def _inject_nonatomic_lease_revoke(patcher: MonkeyPatcher) -> None:
     """The keys of a lease go one after the other, each in a revision of its own."""
 
     def revoke(self: StateMachine, request: Any) -> bytes:
         for key in self.lessor.revoke(LeaseID(request.ID)):
-            write = self.store.write()
+            write = self.store.begin_write()
             write.delete_range(key, b"")
             write.end()
         return b""
 
-    p.set(StateMachine, "_lease_revoke", revoke)
+    patcher.set_attribute(StateMachine, "_apply_lease_revoke", revoke)
 
 
-@bug("lease-not-extended", within=20)
-def _lease_not_extended(p: Patches) -> None:
+@register_bug("lease-not-extended", max_seeds=20)
+def _inject_no_lease_extension(patcher: MonkeyPatcher) -> None:
     """A new leader counts a lease's time from when it was granted, not from when it leads."""
 
-    def made(promote: Any) -> Any:
-        def strict(self: Any, now: float, extend: float) -> None:
+    def make_wrapper(promote: Any) -> Any:
+        def mutant(self: Any, now: float, extend: float) -> None:
             promote(self, now, extend)
             for lease in self._leases.values():
-                lease.expiry = lease.queued = now + lease.ttl / 4
-            self._expiries.reset({each.id: each.expiry for each in self._leases.values()})
+                lease.expiry = lease.queued_expiry = now + lease.ttl / 4
+            self._expiries.reset({lease.id: lease.expiry for lease in self._leases.values()})
 
-        return strict
+        return mutant
 
-    p.wrap(Lessor, "promote", made)
+    patcher.wrap_attribute(Lessor, "promote", make_wrapper)
 
 
-@bug("long-answer-of-another-moment", within=50)
-def _long_answer_of_another_moment(p: Patches) -> None:
+@register_bug("long-answer-of-another-moment", max_seeds=50)
+def _inject_txn_read_at_later_revision(patcher: MonkeyPatcher) -> None:
     """What a transaction returns is read later, and shows what was written meanwhile."""
 
-    def moment(self: WriteTxn, rev: int = 0) -> Moment:
-        return Moment(self.store, self.store.rev, b"\xff")
+    def mutant(self: WriteTxn, rev: int = 0) -> StoreSnapshot:
+        return StoreSnapshot(self.store, self.store.rev, b"\xff")
 
-    p.set(WriteTxn, "moment", moment)
+    patcher.set_attribute(WriteTxn, "snapshot", mutant)
 
 
-@bug("forged-message-believed", within=50)
-def _forged_message_believed(p: Patches) -> None:
+@register_bug("forged-message-believed", max_seeds=50)
+def _inject_unvalidated_peer_messages(patcher: MonkeyPatcher) -> None:
     """What comes from another member is not looked at."""
-    p.set(MessageFilter, "accept", lambda self, m: True)
-    p.set(MessageFilter, "accept_proposed", lambda self, m: list(m.entries))
+    patcher.set_attribute(MessageFilter, "accept", lambda self, m: True)
+    patcher.set_attribute(MessageFilter, "filter_proposed_entries", lambda self, m: list(m.entries))
 
 
-@bug("foreign-entry-unknown", within=50)
-def _foreign_entry_unknown(p: Patches) -> None:
+@register_bug("foreign-entry-unknown", max_seeds=50)
+def _inject_unhandled_range_entry(patcher: MonkeyPatcher) -> None:
     """Reads in the log, which only members of etcd's put there, are not provided for."""
 
-    def made(handlers: Any) -> Any:
-        def few(self: StateMachine) -> Any:
+    def make_wrapper(handlers: Any) -> Any:
+        def mutant(self: StateMachine) -> Any:
             return {k: v for k, v in handlers(self).items() if k != "range"}
 
-        return few
+        return mutant
 
-    p.wrap(StateMachine, "handlers", made)
+    patcher.wrap_attribute(StateMachine, "build_handlers", make_wrapper)
 
 
-@bug("lease-ended-by-a-follower", within=50)
-def _lease_ended_by_a_follower(p: Patches) -> None:
+@register_bug("lease-ended-by-a-follower", max_seeds=50)
+def _inject_lease_expiry_on_follower(patcher: MonkeyPatcher) -> None:
     """Who led before goes on counting the time of leases, and has them revoked."""
 
-    def demoted(self: Any) -> None:
-        for wait in self._waiting.values():
-            wait.clear()
+    def demote(self: Any) -> None:
+        for waiters in self._revoke_waiters.values():
+            waiters.clear()
 
-    def expire(self: Any) -> None:
+    def expire_leases(self: Any) -> None:
         self.expiry.check(self.clock())
 
-    p.set(Lessor, "demote", demoted)
-    p.set(ClusterWork, "expire_leases", expire)
+    patcher.set_attribute(Lessor, "demote", demote)
+    patcher.set_attribute(ClusterCoordinator, "expire_leases", expire_leases)
 
 
 # Damaged disks
 
 
-@bug("forgotten-votes", within=50, fault="damage")
-def _forgotten_votes(p: Patches) -> None:
+@register_bug("forgotten-votes", max_seeds=50, fault="damage")
+def _inject_undetected_log_loss(patcher: MonkeyPatcher) -> None:
     """A member that has lost the end of its log continues under its old ID, and may vote twice."""
-    p.set(LogLossDetector, "_check_received", lambda self, witness: None)
+    patcher.set_attribute(LogLossDetector, "_check_acks_against_log", lambda self, peer: None)
 
 
-@bug("rolled-back-leader-votes", within=50, fault="damage")
-def _rolled_back_leader_votes(p: Patches) -> None:
+@register_bug("rolled-back-leader-votes", max_seeds=50, fault="damage")
+def _inject_rolled_back_leader_votes(patcher: MonkeyPatcher) -> None:
     """A leader whose disk was rolled back helps to elect a member without the entries it sent."""
-    p.set(LogLossDetector, "_restrict_votes", lambda self, witness: None)
+    patcher.set_attribute(LogLossDetector, "_restrict_votes", lambda self, peer: None)
 
 
-@bug("damage-becomes-result", within=200, fault="damage")
-def _damage_becomes_result(p: Patches) -> None:
+@register_bug("damage-becomes-result", max_seeds=200, fault="damage")
+def _inject_corruption_as_txn_error(patcher: MonkeyPatcher) -> None:
     """A transaction that needs a damaged record is refused here, and applied on the others."""
 
-    def made(apply: Any) -> Any:
-        def refusing(self: StateMachine, steps: Any) -> Any:
+    def make_wrapper(apply: Any) -> Any:
+        def mutant(self: StateMachine, steps: Any) -> Any:
             try:
                 return apply(self, steps)
-            except CorruptRecord:
-                raise errors.DamagedRecord from None
+            except CorruptRecordError:
+                raise errors.CorruptRecord from None
 
-        return refusing
+        return mutant
 
-    p.wrap(StateMachine, "_txn", made)
+    patcher.wrap_attribute(StateMachine, "_apply_txn", make_wrapper)
 
 
-@bug("log-from-entry-1-is-complete", within=200, fault="damage")
-def _log_from_entry_1_is_complete(p: Patches) -> None:
+@register_bug("log-from-entry-1-is-complete", max_seeds=200, fault="damage")
+def _inject_partial_log_treated_as_complete(patcher: MonkeyPatcher) -> None:
     """Every log that starts at entry 1 is taken for the whole history, also after a restore."""
 
-    def made(read: Any) -> Any:
-        def credulous(self: Manifest, member_dir: Any) -> None:
+    def make_wrapper(read: Any) -> Any:
+        def mutant(self: DataDirManifest, member_dir: Any) -> None:
             read(self, member_dir)
-            self.facts = self.facts._replace(log_is_complete=True)
+            self.data = self.data._replace(log_is_complete=True)
 
-        return credulous
+        return mutant
 
-    p.wrap(Manifest, "__init__", made)
+    patcher.wrap_attribute(DataDirManifest, "__init__", make_wrapper)
     for module in (restart, replace_db):
-        p.set(module, "check_history", read_log)
+        patcher.set_attribute(module, "check_history", read_log)
 
 
-@bug("repair-blocks-peers", within=200, fault="damage")
-def _repair_blocks_peers(p: Patches) -> None:
+@register_bug("repair-blocks-peers", max_seeds=200, fault="damage")
+def _inject_repair_blocks_peers(patcher: MonkeyPatcher) -> None:
     """A member that waits for a record does not respond to others, as if its loop were blocked."""
 
-    def made(handle: Any) -> Any:
+    def make_wrapper(handle: Any) -> Any:
         return lambda self, request: (
-            text_response(503, "") if self.damaged else handle(self, request)
+            text_response(503, "") if self.corrupt_revisions else handle(self, request)
         )
 
-    p.wrap(RecordRepairer, "handle", made)
+    patcher.wrap_attribute(RecordRepairer, "handle_request", make_wrapper)
 
 
-@bug("removed-and-not-added", within=50, fault="damage")
-def _removed_and_not_added(p: Patches) -> None:
+@register_bug("removed-and-not-added", max_seeds=50, fault="damage")
+def _inject_unfinished_replacement(patcher: MonkeyPatcher) -> None:
     """Only the member that has begun a replacement finishes it, unless it is killed first."""
 
     async def finish_replacements(self: MemberReplacer) -> None:
         """Leave it to that member."""
 
-    p.set(MemberReplacer, "finish_replacements", finish_replacements)
+    patcher.set_attribute(MemberReplacer, "finish_replacements", finish_replacements)
 
 
-@bug("learner-rejoins-as-voter", within=50, fault="damage")
-def _learner_rejoins_as_voter(p: Patches) -> None:
+@register_bug("learner-rejoins-as-voter", max_seeds=50, fault="damage")
+def _inject_learner_rejoins_as_voter(patcher: MonkeyPatcher) -> None:
     """A learner that has lost its log comes back as a voter."""
 
-    def made(plan: Any) -> Any:
-        return lambda self, former, urls: plan(self, former, urls)._replace(is_learner=False)
+    def make_wrapper(plan: Any) -> Any:
+        return lambda self, old_member, urls: plan(self, old_member, urls)._replace(
+            is_learner=False
+        )
 
-    p.wrap(MemberReplacer, "_plan", made)
+    patcher.wrap_attribute(MemberReplacer, "_plan_replacement", make_wrapper)
 
 
-@bug("damaged-record-served", within=50, fault="damage")
-def _damaged_record_served(p: Patches) -> None:
+@register_bug("damaged-record-served", max_seeds=50, fault="damage")
+def _inject_unverified_checksums(patcher: MonkeyPatcher) -> None:
     """Checksums are written, but not compared."""
-    p.set(reading, "is_sound", lambda rev, stored: True)
-    p.set(reading, "are_sound", lambda revs, stored: None not in stored)
+    patcher.set_attribute(reading, "checksum_matches", lambda rev, stored: True)
+    patcher.set_attribute(reading, "all_checksums_match", lambda revs, stored: None not in stored)

@@ -14,28 +14,28 @@ from kvorum.common.errors import Code
 from kvorum.common.types import ANONYMOUS
 
 if TYPE_CHECKING:
-    from kvorum.common.h2.server import Method
-    from sim.clientnet import ClientNet
-    from sim.process import Process
+    from kvorum.common.h2.server import GrpcMethod
+    from sim.clientnet import ClientNetwork
+    from sim.process import SimProcess
 
-LOST: Final = int(Code.UNAVAILABLE)
-EXPIRED: Final = int(Code.DEADLINE_EXCEEDED)
-MAX_BACKLOG: Final = 600
+CODE_UNAVAILABLE: Final = int(Code.UNAVAILABLE)
+CODE_DEADLINE_EXCEEDED: Final = int(Code.DEADLINE_EXCEEDED)
+MAX_BACKLOG_BYTES: Final = 600
 """Unread bytes at which a stream is not writable. It is small, so that slow clients are common."""
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
-    """How a unary call ended. ``code`` 0: with ``message``. ``by_server`` tells an error that the
+class CallResult:
+    """How a unary call ended. ``code`` 0: with ``message``. ``from_server`` tells an error that the
     member gave from one of the way there and back."""
 
     code: int
     message: bytes = b""
     error: str = ""
-    by_server: bool = True
+    from_server: bool = True
 
 
-class SimCall:
+class SimServerCall:
     """The member's side: `kvorum.common.h2.Call` as far as handlers use it."""
 
     principal = ANONYMOUS
@@ -43,7 +43,7 @@ class SimCall:
     timeout = None
     cost = 0
 
-    def __init__(self, client: ClientCall, process: Process, method: Method) -> None:
+    def __init__(self, client: SimClientCall, process: SimProcess, method: GrpcMethod) -> None:
         self.process = process
         self.method = method
         self.done = False
@@ -57,61 +57,61 @@ class SimCall:
         self._client = client
         self._inbox: list[bytes] = []
         self._paused = False
-        self._number = client.number
+        self._call_id = client.call_id
 
     def __hash__(self) -> int:
         """The same in every run: calls are kept in sets, and told something in their order."""
-        return self._number
+        return self._call_id
 
     def reply(self, message: bytes) -> None:
         if not self.done:
             self.done = True
-            self._client.answer(Outcome(0, bytes(message)))
+            self._client.deliver_result(CallResult(0, bytes(message)))
 
-    def charge(self, size: int) -> None:
+    def charge_extra_cost(self, size: int) -> None:
         """There is no connection that could be slowed down, and no memory budget."""
 
-    reserve = retain = release = charge
+    reserve_memory = retain_memory = release_memory = charge_extra_cost
 
-    def writable(self, size: int) -> bool:
-        return self.backlog < MAX_BACKLOG and not self.done
+    def can_write(self, size: int) -> bool:
+        return self.backlog < MAX_BACKLOG_BYTES and not self.done
 
     def fail(self, code: int, message: str = "") -> None:
         if not self.done:
             self.done = True
-            self._client.answer(Outcome(int(code), b"", message))
+            self._client.deliver_result(CallResult(int(code), b"", message))
 
     def send(self, message: bytes) -> None:
         if not self.done:
             self.backlog += len(message)
-            self._client.deliver(bytes(message))
+            self._client.deliver_message(bytes(message))
 
     def finish(self) -> None:
         if not self.done:
             self.done = True
-            self._client.answer(Outcome(0))
+            self._client.deliver_result(CallResult(0))
 
     def feed(self, message: bytes) -> None:
         """A message of the client's stream has come."""
         self._inbox.append(message)
-        self._deliver()
+        self._drain_inbox()
 
     def pause_reading(self) -> None:
         self._paused = True
 
     def resume_reading(self) -> None:
         self._paused = False
-        self._deliver()
+        self._drain_inbox()
 
-    def _deliver(self) -> None:
+    def _drain_inbox(self) -> None:
         while self._inbox and not self._paused and not self.done and self.on_message is not None:
             self.on_message(self._inbox.pop(0))
 
-    def was_read(self, size: int) -> None:
+    def on_client_read(self, size: int) -> None:
         """The client has taken some bytes."""
-        was_full = self.backlog
+        had_backlog = self.backlog
         self.backlog -= size
-        if was_full and not self.backlog and self.on_writable is not None and not self.done:
+        if had_backlog and not self.backlog and self.on_writable is not None and not self.done:
             self.on_writable()
 
     def cancel(self) -> None:
@@ -122,15 +122,15 @@ class SimCall:
                 self.on_cancel()
 
 
-class ClientCall:
+class SimClientCall:
     """The client's side of a call to one process, unary or a stream."""
 
     def __init__(
         self,
-        net: ClientNet,
-        process: Process,
+        net: ClientNetwork,
+        process: SimProcess,
         *,
-        on_end: Callable[[Outcome], None],
+        on_end: Callable[[CallResult], None],
         on_message: Callable[[bytes], None] | None = None,
         read_time: float = 0.0,
     ) -> None:
@@ -139,53 +139,53 @@ class ClientCall:
         self._on_end = on_end
         self._on_message = on_message
         self._read_time = read_time
-        self._last_arrival = 0.0
-        self._last_departure = 0.0
+        self._last_client_arrival = 0.0
+        self._last_member_arrival = 0.0
         self._broken = False
-        self.number = net.number()
+        self.call_id = net.next_call_id()
         self.ended = False
-        self.call: SimCall | None = None
+        self.call: SimServerCall | None = None
 
     # What the member sends
 
-    def answer(self, outcome: Outcome) -> None:
-        self._later(lambda: self.end(outcome))
+    def deliver_result(self, result: CallResult) -> None:
+        self._send_to_client(lambda: self.end(result))
 
-    def deliver(self, message: bytes) -> None:
-        self._later(lambda: self._read(message))
+    def deliver_message(self, message: bytes) -> None:
+        self._send_to_client(lambda: self._read_message(message))
 
-    def _later(self, work: Callable[[], None]) -> None:
+    def _send_to_client(self, callback: Callable[[], None]) -> None:
         """Over one connection, so that everything comes in order; or never, if it is cut."""
-        world = self._net.world
-        arrival = max(self._last_arrival, world.now + self._net.delay())
-        self._last_arrival = arrival + self._read_time
-        world.after(arrival - world.now, self._arrive, work)
+        scheduler = self._net.scheduler
+        arrival = max(self._last_client_arrival, scheduler.now + self._net.sample_latency())
+        self._last_client_arrival = arrival + self._read_time
+        scheduler.call_later(arrival - scheduler.now, self._arrive_at_client, callback)
 
-    def _arrive(self, work: Callable[[], None]) -> None:
+    def _arrive_at_client(self, callback: Callable[[], None]) -> None:
         if self._is_open():
-            work()
+            callback()
 
     def _is_open(self) -> bool:
         """A connection that has lost something delivers nothing more, and both ends notice."""
-        if not self._broken and not self._net.is_open(self._process):
+        if not self._broken and not self._net.is_reachable(self._process):
             self._broken = True
-            self._net.break_later(self)
+            self._net.schedule_disconnect(self)
         return not self._broken and not self.ended
 
-    def _read(self, message: bytes) -> None:
+    def _read_message(self, message: bytes) -> None:
         assert self._on_message is not None, "a unary call was sent a stream"
         if self.call is not None and self._process.alive:
             call = self.call
-            self._process.run_event(lambda: call.was_read(len(message)))
+            self._process.run_event(lambda: call.on_client_read(len(message)))
         self._on_message(message)
 
     # What the client does
 
-    def start(self, method: Method, message: bytes | None) -> None:
-        self._to_member(lambda: self._begin(method, message))
+    def start(self, method: GrpcMethod, message: bytes | None) -> None:
+        self._send_to_member(lambda: self._invoke_handler(method, message))
 
-    def _begin(self, method: Method, message: bytes | None) -> None:
-        self.call = SimCall(self, self._process, method)
+    def _invoke_handler(self, method: GrpcMethod, message: bytes | None) -> None:
+        self.call = SimServerCall(self, self._process, method)
         self._process.calls[self] = None
         if message is None:
             method.handler(self.call)
@@ -194,24 +194,24 @@ class ClientCall:
 
     def send(self, message: bytes) -> None:
         """One message of a stream."""
-        self._to_member(lambda: self._take(message))
+        self._send_to_member(lambda: self._feed_server_call(message))
 
-    def _take(self, message: bytes) -> None:
+    def _feed_server_call(self, message: bytes) -> None:
         if self.call is not None:
             self.call.feed(message)
 
-    def _to_member(self, work: Callable[[], Any]) -> None:
+    def _send_to_member(self, callback: Callable[[], Any]) -> None:
         net, process = self._net, self._process
 
-        def arrive() -> None:
+        def on_arrival() -> None:
             if self._is_open():
-                process.run_event(work)
+                process.run_event(callback)
 
-        arrival = max(self._last_departure, net.world.now + net.delay())
-        self._last_departure = arrival
-        net.world.after(arrival - net.world.now, arrive)
+        arrival = max(self._last_member_arrival, net.scheduler.now + net.sample_latency())
+        self._last_member_arrival = arrival
+        net.scheduler.call_later(arrival - net.scheduler.now, on_arrival)
 
-    def end(self, outcome: Outcome) -> None:
+    def end(self, result: CallResult) -> None:
         """It is over, for the client; the member may hear of it."""
         if self.ended:
             return
@@ -220,4 +220,4 @@ class ClientCall:
         call = self.call
         if call is not None and not call.done:
             self._process.run_event(call.cancel)
-        self._on_end(outcome)
+        self._on_end(result)

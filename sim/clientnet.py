@@ -6,73 +6,83 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING, Final
 
-from sim.calls import EXPIRED, LOST, ClientCall, Outcome
-from sim.world import World
+from sim.calls import CODE_DEADLINE_EXCEEDED, CODE_UNAVAILABLE, CallResult, SimClientCall
+from sim.world import EventScheduler
 
 if TYPE_CHECKING:
-    from kvorum.common.h2.server import Method
-    from sim.process import Process
+    from kvorum.common.h2.server import GrpcMethod
+    from sim.process import SimProcess
 
-NOTICE_TIME: Final = 0.02
+MEAN_DISCONNECT_DELAY_SECONDS: Final = 0.02
 """Seconds after which a client knows that its member is gone."""
 
 
-class ClientNet:
+class ClientNetwork:
     """Reaches every process but those that are cut off."""
 
-    def __init__(self, world: World, random: Random, delay: float = 0.0015) -> None:
-        self.world = world
-        self.cut_off: set[str] = set()
+    def __init__(
+        self, scheduler: EventScheduler, random: Random, mean_latency: float = 0.0015
+    ) -> None:
+        self.scheduler = scheduler
+        self.unreachable: set[str] = set()
         self._random = random
-        self._delay = delay
-        self._numbers = 0
+        self._mean_latency = mean_latency
+        self._last_call_id = 0
 
-    def number(self) -> int:
+    def next_call_id(self) -> int:
         """Of the next call."""
-        self._numbers += 1
-        return self._numbers
+        self._last_call_id += 1
+        return self._last_call_id
 
-    def delay(self) -> float:
-        return self._random.expovariate(1 / self._delay)
+    def sample_latency(self) -> float:
+        return self._random.expovariate(1 / self._mean_latency)
 
-    def is_open(self, process: Process) -> bool:
-        return process.alive and process.name not in self.cut_off
+    def is_reachable(self, process: SimProcess) -> bool:
+        return process.alive and process.name not in self.unreachable
 
-    def unary(
+    def call_unary(
         self,
-        process: Process,
-        method: Method,
+        process: SimProcess,
+        method: GrpcMethod,
         message: bytes,
-        on_end: Callable[[Outcome], None],
+        on_end: Callable[[CallResult], None],
         *,
         timeout: float,
-    ) -> ClientCall:
+    ) -> SimClientCall:
         """Call; ``on_end`` gets the outcome, at the latest when the time is up."""
-        call = ClientCall(self, process, on_end=on_end)
-        self.world.after(timeout, call.end, Outcome(EXPIRED, error="deadline", by_server=False))
+        call = SimClientCall(self, process, on_end=on_end)
+        self.scheduler.call_later(
+            timeout,
+            call.end,
+            CallResult(CODE_DEADLINE_EXCEEDED, error="deadline", from_server=False),
+        )
         call.start(method, message)
         return call
 
-    def stream(
+    def open_stream(
         self,
-        process: Process,
-        method: Method,
+        process: SimProcess,
+        method: GrpcMethod,
         on_message: Callable[[bytes], None],
-        on_end: Callable[[Outcome], None],
+        on_end: Callable[[CallResult], None],
         *,
         read_time: float = 0.0,
-    ) -> ClientCall:
+    ) -> SimClientCall:
         """Open a stream; ``read_time`` is what the client needs for each message."""
-        call = ClientCall(self, process, on_end=on_end, on_message=on_message, read_time=read_time)
+        call = SimClientCall(
+            self, process, on_end=on_end, on_message=on_message, read_time=read_time
+        )
         call.start(method, None)
         return call
 
-    def lose(self, process: Process) -> None:
+    def disconnect_clients(self, process: SimProcess) -> None:
         """A process has ended: its clients notice."""
         for call in list(process.calls):
-            self.break_later(call)
+            self.schedule_disconnect(call)
 
-    def break_later(self, call: ClientCall) -> None:
+    def schedule_disconnect(self, call: SimClientCall) -> None:
         """A connection is broken: its client notices."""
-        outcome = Outcome(LOST, error="connection lost", by_server=False)
-        self.world.after(self._random.expovariate(1 / NOTICE_TIME), call.end, outcome)
+        result = CallResult(CODE_UNAVAILABLE, error="connection lost", from_server=False)
+        self.scheduler.call_later(
+            self._random.expovariate(1 / MEAN_DISCONNECT_DELAY_SECONDS), call.end, result
+        )

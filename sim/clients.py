@@ -9,32 +9,32 @@ from typing import TYPE_CHECKING, Final
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.testing.history import Get, Operation, Request
 from sim import words
-from sim.calls import ClientCall, Outcome
+from sim.calls import CallResult, SimClientCall
 from sim.workload import (
-    NO_EFFECT,
+    NO_EFFECT_ERRORS,
     RequestGenerator,
 )
 
 if TYPE_CHECKING:
-    from sim.cluster import Cluster
-    from sim.member import Member
-    from sim.plan import Plan
+    from sim.cluster import SimCluster
+    from sim.member import SimMember
+    from sim.plan import Scenario
 
-TIMEOUT: Final = 3.0
-RETRY: Final = 0.1
+REQUEST_TIMEOUT_SECONDS: Final = 3.0
+RETRY_INTERVAL_SECONDS: Final = 0.1
 """Seconds until a client looks again for a member that serves."""
 
 
-class Records:
+class OperationHistory:
     """What all clients asked and were told."""
 
     def __init__(self) -> None:
         self.operations: list[Operation] = []
         self.revision = 0
         """The newest that anybody was told of."""
-        self.acknowledged = 0
+        self.acked_revision = 0
         """The newest revision of an acknowledged write."""
-        self.answered = 0
+        self.completed = 0
         self.unknown = 0
 
     def add(self, operation: Operation) -> None:
@@ -43,141 +43,159 @@ class Records:
         if result is None:
             self.unknown += 1
             return
-        self.answered += 1
+        self.completed += 1
         self.revision = max(self.revision, result.revision)
         if not isinstance(operation.request, Get):
-            self.acknowledged = max(self.acknowledged, result.revision)
+            self.acked_revision = max(self.acked_revision, result.revision)
 
 
-class Caller:
+class RpcClient:
     """Calls members, and writes down what comes of it."""
 
-    def __init__(self, cluster: Cluster, records: Records, name: str, random: Random) -> None:
+    def __init__(
+        self, cluster: SimCluster, history: OperationHistory, name: str, random: Random
+    ) -> None:
         self.cluster = cluster
-        self.world = cluster.world
-        self.records = records
+        self.scheduler = cluster.scheduler
+        self.history = history
         self.name = name
         self.random = random
-        self._favourite: Member | None = None
+        self._preferred_member: SimMember | None = None
 
-    def member(self) -> Member | None:
+    def choose_member(self) -> SimMember | None:
         """One that serves: mostly the same, as clients stay where they are connected."""
-        serving = self.cluster.serving()
-        if self._favourite not in serving or self.random.random() < 0.1:
-            self._favourite = self.random.choice(serving) if serving else None
-        return self._favourite
+        serving = self.cluster.serving_members()
+        if self._preferred_member not in serving or self.random.random() < 0.1:
+            self._preferred_member = self.random.choice(serving) if serving else None
+        return self._preferred_member
 
-    def unary(
-        self, path: str, message: bytes, done: Callable[[Outcome], None], timeout: float = TIMEOUT
+    def call_unary(
+        self,
+        path: str,
+        message: bytes,
+        on_done: Callable[[CallResult], None],
+        timeout: float = REQUEST_TIMEOUT_SECONDS,
     ) -> bool:
         """Call some member; False if there is none."""
-        member = self.member()
+        member = self.choose_member()
         if member is None or member.process is None:
             return False
-        clients = self.cluster.clients
-        clients.unary(member.process, member.methods[path], message, done, timeout=timeout)
+        clients = self.cluster.client_network
+        clients.call_unary(member.process, member.methods[path], message, on_done, timeout=timeout)
         return True
 
-    def stream(
+    def open_stream(
         self,
         path: str,
         on_message: Callable[[bytes], None],
-        on_end: Callable[[Outcome], None],
+        on_end: Callable[[CallResult], None],
         read_time: float = 0.0,
-    ) -> ClientCall | None:
+    ) -> SimClientCall | None:
         """Open a stream to some member; None if there is none."""
-        member = self.member()
+        member = self.choose_member()
         if member is None or member.process is None:
             return None
-        return self.cluster.clients.stream(
+        return self.cluster.client_network.open_stream(
             member.process, member.methods[path], on_message, on_end, read_time=read_time
         )
 
-    def ask(self, request: Request, done: Callable[[Operation | None], None]) -> None:
-        """Make a request of the key space; ``done`` gets the operation, None if it had no effect
+    def send_request(self, request: Request, on_done: Callable[[Operation | None], None]) -> None:
+        """Make a request of the key space; ``on_done`` gets the operation, None if it had no effect
         or there was nobody to ask."""
-        start = self.world.now
-        path, message = words.encode(request)
+        started_at = self.scheduler.now
+        path, message = words.encode_request(request)
 
-        def ended(outcome: Outcome) -> None:
-            done(self._take(request, start, outcome))
+        def on_end(outcome: CallResult) -> None:
+            on_done(self._record_operation(request, started_at, outcome))
 
-        if not self.unary(path, message, ended):
-            self.world.after(RETRY, done, None)
+        if not self.call_unary(path, message, on_end):
+            self.scheduler.call_later(RETRY_INTERVAL_SECONDS, on_done, None)
 
-    def _take(self, request: Request, start: float, outcome: Outcome) -> Operation | None:
+    def _record_operation(
+        self, request: Request, started_at: float, outcome: CallResult
+    ) -> Operation | None:
         if outcome.code:
-            if isinstance(request, Get) or (outcome.by_server and outcome.error in NO_EFFECT):
+            if isinstance(request, Get) or (
+                outcome.from_server and outcome.error in NO_EFFECT_ERRORS
+            ):
                 return None
-            operation = Operation(self.name, request, start, self.world.now)
+            operation = Operation(self.name, request, started_at, self.scheduler.now)
         else:
-            result = words.decode(request, outcome.message)
-            operation = Operation(self.name, request, start, self.world.now, result)
-        self.records.add(operation)
+            result = words.decode_response(request, outcome.message)
+            operation = Operation(self.name, request, started_at, self.scheduler.now, result)
+        self.history.add(operation)
         return operation
 
 
-class KVClient:
+class KVWorkloadClient:
     """Sends requests until it is stopped, sometimes several at once."""
 
-    def __init__(self, caller: Caller, plan: Plan, values: Callable[[], bytes]) -> None:
+    def __init__(self, rpc: RpcClient, scenario: Scenario, next_value: Callable[[], bytes]) -> None:
         self.stopped = False
-        self.busy = 0
-        self._window = plan.window
-        self._caller = caller
-        self._random = caller.random
-        self._think = plan.think
-        only_reads = caller.random.random() < 0.3
-        self._requests = RequestGenerator(caller.random, plan.keys, values, only_reads=only_reads)
+        self.in_flight = 0
+        self._max_in_flight = scenario.max_in_flight
+        self._rpc = rpc
+        self._random = rpc.random
+        self._think_time = scenario.think_time
+        read_only = rpc.random.random() < 0.3
+        self._requests = RequestGenerator(
+            rpc.random, scenario.keys, next_value, read_only=read_only
+        )
 
     def start(self) -> None:
-        self._pause()
+        self._schedule_next_batch()
 
-    def _pause(self) -> None:
+    def _schedule_next_batch(self) -> None:
         """After the last answer to a round of requests."""
-        delay = self._random.expovariate(1 / self._think)
-        self._caller.world.after(delay, self._go)
+        delay = self._random.expovariate(1 / self._think_time)
+        self._rpc.scheduler.call_later(delay, self._send_batch)
 
-    def _go(self) -> None:
+    def _send_batch(self) -> None:
         if self.stopped:
             return
         # Mostly one thing at a time, sometimes all that it may ask for.
-        self.busy = 1 if self._random.random() < 0.8 else self._random.randint(1, self._window)
-        for _ in range(self.busy):
-            self._caller.ask(self._requests.next(self._caller.records.revision), self._answered)
+        self.in_flight = (
+            1 if self._random.random() < 0.8 else self._random.randint(1, self._max_in_flight)
+        )
+        for _ in range(self.in_flight):
+            self._rpc.send_request(
+                self._requests.next_request(self._rpc.history.revision), self._on_response
+            )
 
-    def _answered(self, operation: Operation | None) -> None:
-        self.busy -= 1
+    def _on_response(self, operation: Operation | None) -> None:
+        self.in_flight -= 1
         if operation is not None:
-            self._requests.remember(operation)
-        if not self.busy:
-            self._pause()
+            self._requests.record_mod_revisions(operation)
+        if not self.in_flight:
+            self._schedule_next_batch()
 
 
-class Compactor:
+class CompactionClient:
     """Compacts now and then, some revisions behind what was last heard of."""
 
-    def __init__(self, caller: Caller, interval: float) -> None:
+    def __init__(self, rpc: RpcClient, interval: float) -> None:
         self.stopped = False
         self.compacted = 0
-        self._caller = caller
+        self._rpc = rpc
         self._interval = interval
 
     def start(self) -> None:
-        self._caller.world.after(self._caller.random.expovariate(1 / self._interval), self._go)
+        self._rpc.scheduler.call_later(
+            self._rpc.random.expovariate(1 / self._interval), self._compact
+        )
 
-    def _go(self) -> None:
+    def _compact(self) -> None:
         if self.stopped:
             return
         self.start()
-        revision = self._caller.records.revision - self._caller.random.randint(0, 60)
+        revision = self._rpc.history.revision - self._rpc.random.randint(0, 60)
         if revision > max(1, self.compacted):
             request = pb.CompactionRequest(revision=revision).SerializeToString()
-            self._caller.unary(
-                words.COMPACT, request, lambda outcome: self._done(revision, outcome)
+            self._rpc.call_unary(
+                words.COMPACT, request, lambda outcome: self._on_response(revision, outcome)
             )
 
-    def _done(self, revision: int, outcome: Outcome) -> None:
+    def _on_response(self, revision: int, outcome: CallResult) -> None:
         if not outcome.code:
             self.compacted = max(self.compacted, revision)
-            self._caller.cluster.trace(f"compacted at {revision}")
+            self._rpc.cluster.trace(f"compacted at {revision}")

@@ -15,21 +15,21 @@ from pathlib import PurePosixPath
 from random import Random
 from typing import Any, Final
 
-SECTOR: Final = 512
-STANDSTILL: Final = 3.0
-STANDSTILL_EVERY: Final = 7.0
+SECTOR_BYTES: Final = 512
+STALL_SECONDS: Final = 3.0
+STALL_PERIOD_SECONDS: Final = 7.0
 """Seconds from the begin of a standstill to that of the next."""
 
 
-class PowerCut(BaseException):
+class PowerLossInterrupt(BaseException):
     """The process ends here and now. No ordinary handler may catch it."""
 
 
-class File:
+class FileNode:
     """Bytes; beyond ``data`` and below ``size`` they are zeros."""
 
-    def __init__(self, number: int) -> None:
-        self.number = number
+    def __init__(self, inode: int) -> None:
+        self.inode = inode
         self.data = bytearray()
         self.size = 0
         self.lock: object = None
@@ -41,11 +41,11 @@ class File:
 
     def read(self, offset: int, count: int) -> bytes:
         count = max(0, min(count, self.size - offset))
-        held = bytes(self.data[offset : offset + count])
-        return held + bytes(count - len(held))
+        data = bytes(self.data[offset : offset + count])
+        return data + bytes(count - len(data))
 
     def write(self, offset: int, data: bytes) -> None:
-        _put(self.data, offset, data)
+        _write_at(self.data, offset, data)
         self.size = max(self.size, offset + len(data))
         self._pending.append((offset, data))
 
@@ -55,96 +55,96 @@ class File:
         self._pending.append((size, None))
 
     def sync(self) -> None:
-        for place, data in self._pending:
-            self._apply(place, data)
+        for offset, data in self._pending:
+            self._persist(offset, data)
         self._pending.clear()
 
-    def _apply(self, place: int, data: bytes | None) -> None:
+    def _persist(self, offset: int, data: bytes | None) -> None:
         if data is None:
-            del self._stable[place:]
-            self._stable_size = place
+            del self._stable[offset:]
+            self._stable_size = offset
         else:
-            _put(self._stable, place, data)
-            self._stable_size = max(self._stable_size, place + len(data))
+            _write_at(self._stable, offset, data)
+            self._stable_size = max(self._stable_size, offset + len(data))
 
-    def cut_power(self, random: Random) -> None:
+    def simulate_power_loss(self, random: Random) -> None:
         """Lose what was not synced, but for a first part."""
-        kept = random.randint(0, len(self._pending)) if self._pending else 0
-        for place, data in self._pending[:kept]:
-            self._apply(place, data)
-        torn = self._pending[kept : kept + 1]
+        survivors = random.randint(0, len(self._pending)) if self._pending else 0
+        for offset, data in self._pending[:survivors]:
+            self._persist(offset, data)
+        torn = self._pending[survivors : survivors + 1]
         if torn and torn[0][1] and random.random() < 0.7:
-            self._tear(random, torn[0][0], torn[0][1])
+            self._persist_torn_write(random, torn[0][0], torn[0][1])
         self._pending.clear()
         self.data = bytearray(self._stable)
         self.size = self._stable_size
         self.lock = None
 
-    def _tear(self, random: Random, offset: int, data: bytes) -> None:
+    def _persist_torn_write(self, random: Random, offset: int, data: bytes) -> None:
         """Some sectors of the last write: mostly the first ones, sometimes any."""
-        first, last = offset // SECTOR, (offset + len(data) - 1) // SECTOR
+        first, last = offset // SECTOR_BYTES, (offset + len(data) - 1) // SECTOR_BYTES
         sectors = range(first, last + 1)
         in_order = random.random() < 0.7
         end = random.choice(sectors)
         for sector in sectors:
             if (sector < end) if in_order else (random.random() < 0.5):
-                lo = max(offset, sector * SECTOR)
-                hi = min(offset + len(data), (sector + 1) * SECTOR)
-                self._apply(lo, data[lo - offset : hi - offset])
+                lo = max(offset, sector * SECTOR_BYTES)
+                hi = min(offset + len(data), (sector + 1) * SECTOR_BYTES)
+                self._persist(lo, data[lo - offset : hi - offset])
 
 
-def _put(data: bytearray, offset: int, new: bytes) -> None:
+def _write_at(data: bytearray, offset: int, new: bytes) -> None:
     if len(data) < offset:
         data.extend(bytes(offset - len(data)))
     data[offset : offset + len(new)] = new
 
 
-class Directory:
+class DirectoryNode:
     """Names."""
 
-    def __init__(self, number: int) -> None:
-        self.number = number
+    def __init__(self, inode: int) -> None:
+        self.inode = inode
         self.entries: dict[str, Node] = {}
         self.lock: object = None
         self._stable: dict[str, Node] = {}
         self._pending: list[dict[str, Node | None]] = []
 
-    def change(self, changes: dict[str, Node | None]) -> None:
+    def update_entries(self, changes: dict[str, Node | None]) -> None:
         """Some names at once: None takes one away."""
-        _rename(self.entries, changes)
+        _apply_entry_changes(self.entries, changes)
         self._pending.append(changes)
 
     def sync(self) -> None:
         for changes in self._pending:
-            _rename(self._stable, changes)
+            _apply_entry_changes(self._stable, changes)
         self._pending.clear()
 
-    def cut_power(self, random: Random) -> None:
-        kept = random.randint(0, len(self._pending)) if self._pending else 0
-        for changes in self._pending[:kept]:
-            _rename(self._stable, changes)
+    def simulate_power_loss(self, random: Random) -> None:
+        survivors = random.randint(0, len(self._pending)) if self._pending else 0
+        for changes in self._pending[:survivors]:
+            _apply_entry_changes(self._stable, changes)
         self._pending.clear()
         self.entries = dict(self._stable)
         for node in self.entries.values():
-            node.cut_power(random)
+            node.simulate_power_loss(random)
 
 
-Node = File | Directory
+Node = FileNode | DirectoryNode
 
 
-def _copied(node: Node) -> Node:
-    if isinstance(node, Directory):
-        directory = Directory(node.number)
-        directory.change({name: _copied(child) for name, child in node.entries.items()})
+def _copy_node(node: Node) -> Node:
+    if isinstance(node, DirectoryNode):
+        directory = DirectoryNode(node.inode)
+        directory.update_entries({name: _copy_node(child) for name, child in node.entries.items()})
         return directory
-    file = File(node.number)
+    file = FileNode(node.inode)
     file.write(0, bytes(node.data))
     file.resize(node.size)
     file.database = node.database and node.database.copy()
     return file
 
 
-def _rename(entries: dict[str, Node], changes: dict[str, Node | None]) -> None:
+def _apply_entry_changes(entries: dict[str, Node], changes: dict[str, Node | None]) -> None:
     for name, node in changes.items():
         if node is None:
             entries.pop(name, None)
@@ -162,47 +162,47 @@ class OpenFile:
         self.position = 0
 
 
-class Disk:
-    """One member's disk. ``slowness`` stretches its writes and syncs; ``spent`` sums up their
-    seconds. Each sync takes ``pace`` seconds more, and if the disk ``stalls``, none ends during a
-    `STANDSTILL`."""
+class SimDisk:
+    """One member's disk. ``slowness`` stretches its writes and syncs; ``io_seconds`` sums up their
+    seconds. Each sync takes ``extra_sync_seconds`` seconds more, and if the disk ``stalls``, none ends during a
+    `STALL_SECONDS`."""
 
     def __init__(self) -> None:
         self.slowness = 1.0
-        self.pace = 0.0
+        self.extra_sync_seconds = 0.0
         self.stalls = False
-        self.spent = 0.0
+        self.io_seconds = 0.0
         self.syncs = 0
-        self.lies = False
+        self.skips_syncs = False
         """Syncs that do nothing: for planted bugs."""
-        self._numbers = 1
+        self._last_inode = 1
         self.failed = False
         """Whether a change was refused, since this was last set to False."""
-        self._fuse: int | None = None
-        self._fault: int | None = None
-        self.root = Directory(0)
+        self._ops_until_power_loss: int | None = None
+        self._ops_until_error: int | None = None
+        self.root = DirectoryNode(0)
 
-    def number(self) -> int:
-        self._numbers += 1
-        return self._numbers
+    def allocate_inode(self) -> int:
+        self._last_inode += 1
+        return self._last_inode
 
     # Faults
 
-    def stop_after(self, operations: int | None) -> None:
+    def lose_power_after(self, operations: int | None) -> None:
         """Raise PowerCut after so many changes; None: never."""
-        self._fuse = operations
+        self._ops_until_power_loss = operations
 
     def fail_after(self, operations: int | None) -> None:
         """Refuse one change with an error after so many; None: no more than so far."""
-        self._fault = operations
+        self._ops_until_error = operations
 
-    def cut_power(self, random: Random) -> None:
-        self.root.cut_power(random)
+    def simulate_power_loss(self, random: Random) -> None:
+        self.root.simulate_power_loss(random)
 
-    def copy(self) -> Directory:
+    def copy_files(self) -> DirectoryNode:
         """Return a copy of all files, as a snapshot of the machine would have them."""
-        root = _copied(self.root)
-        assert isinstance(root, Directory)
+        root = _copy_node(self.root)
+        assert isinstance(root, DirectoryNode)
         return root
 
     def release_locks(self) -> None:
@@ -211,81 +211,81 @@ class Disk:
 
     def walk(self, node: Node) -> Iterator[Node]:
         yield node
-        if isinstance(node, Directory):
+        if isinstance(node, DirectoryNode):
             for child in node.entries.values():
                 yield from self.walk(child)
 
-    def touched(self) -> None:
+    def trigger_pending_faults(self) -> None:
         """A change is about to be made."""
-        if self._fuse is not None:
-            if self._fuse <= 0:
-                raise PowerCut
-            self._fuse -= 1
-        if self._fault is not None:
-            if self._fault <= 0:
-                self._fault, self.failed = None, True
+        if self._ops_until_power_loss is not None:
+            if self._ops_until_power_loss <= 0:
+                raise PowerLossInterrupt
+            self._ops_until_power_loss -= 1
+        if self._ops_until_error is not None:
+            if self._ops_until_error <= 0:
+                self._ops_until_error, self.failed = None, True
                 raise OSError(errno.EIO, os.strerror(errno.EIO))
-            self._fault -= 1
+            self._ops_until_error -= 1
 
-    def delay(self, now: float) -> float:
+    def extra_sync_delay(self, now: float) -> float:
         """Seconds that a sync which begins ``now`` takes longer than on a good disk."""
-        into = now % STANDSTILL_EVERY if self.stalls else STANDSTILL
-        return self.pace + max(0.0, STANDSTILL - into)
+        phase = now % STALL_PERIOD_SECONDS if self.stalls else STALL_SECONDS
+        return self.extra_sync_seconds + max(0.0, STALL_SECONDS - phase)
 
     def sync(self, node: Node, cost: float) -> None:
-        self.touched()
+        self.trigger_pending_faults()
         self.syncs += 1
-        self.spent += cost
-        if not self.lies:
+        self.io_seconds += cost
+        if not self.skips_syncs:
             node.sync()
 
     # Names
 
-    def find(self, path: str) -> Node | None:
+    def find_node(self, path: str) -> Node | None:
         """What lies at an absolute path."""
         node: Node = self.root
         for name in PurePosixPath(path).parts[1:]:
-            if not isinstance(node, Directory) or name not in node.entries:
+            if not isinstance(node, DirectoryNode) or name not in node.entries:
                 return None
             node = node.entries[name]
         return node
 
-    def need(self, path: str) -> Node:
-        node = self.find(path)
+    def require_node(self, path: str) -> Node:
+        node = self.find_node(path)
         if node is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
         return node
 
-    def parent(self, path: str) -> tuple[Directory, str]:
+    def resolve_parent(self, path: str) -> tuple[DirectoryNode, str]:
         """The directory of a path, and the name in it."""
-        place = PurePosixPath(path)
-        node = self.need(str(place.parent))
-        if not isinstance(node, Directory):
+        pure_path = PurePosixPath(path)
+        node = self.require_node(str(pure_path.parent))
+        if not isinstance(node, DirectoryNode):
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), path)
-        return node, place.name
+        return node, pure_path.name
 
     def create(self, path: str, node: Node) -> Node:
-        self.touched()
-        directory, name = self.parent(path)
-        directory.change({name: node})
+        self.trigger_pending_faults()
+        directory, name = self.resolve_parent(path)
+        directory.update_entries({name: node})
         return node
 
     def remove(self, path: str) -> None:
-        self.need(path)
-        self.touched()
-        directory, name = self.parent(path)
-        directory.change({name: None})
+        self.require_node(path)
+        self.trigger_pending_faults()
+        directory, name = self.resolve_parent(path)
+        directory.update_entries({name: None})
 
     def rename(self, source: str, target: str) -> None:
         """Within a directory it happens as one; between two, the new name comes first."""
-        node = self.need(source)
-        self.touched()
-        old, old_name = self.parent(source)
-        new, new_name = self.parent(target)
-        if isinstance(new.entries.get(new_name), Directory):
+        node = self.require_node(source)
+        self.trigger_pending_faults()
+        old, old_name = self.resolve_parent(source)
+        new, new_name = self.resolve_parent(target)
+        if isinstance(new.entries.get(new_name), DirectoryNode):
             raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), target)
         if old is new:
-            old.change({old_name: None, new_name: node})
+            old.update_entries({old_name: None, new_name: node})
         else:
-            new.change({new_name: node})
-            old.change({old_name: None})
+            new.update_entries({new_name: node})
+            old.update_entries({old_name: None})

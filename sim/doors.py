@@ -12,56 +12,58 @@ from enum import Enum
 from typing import Final
 
 from kvorum.common.types import MemberID
-from sim.world import World
+from sim.world import EventScheduler
 
-REDIAL: Final = 1.0
+REDIAL_INTERVAL_SECONDS: Final = 1.0
 """Seconds between two attempts that fail."""
-LATE: Final = 1.5
+SLOW_DNS_SECONDS: Final = 1.5
 """Seconds until a name resolves that does so late."""
 
-Pair = tuple[MemberID, MemberID]
+MemberPair = tuple[MemberID, MemberID]
 
 
-class Door(Enum):
+class DialFault(Enum):
     """What becomes of an attempt."""
 
-    REFUSES = "refuses"
-    SILENT = "accepts and never answers"
-    LATE = "resolves late"
+    REFUSED = "refuses"
+    UNRESPONSIVE = "accepts and never answers"
+    SLOW_DNS = "resolves late"
 
 
-class Doors:
+class Firewall:
     """Those that are not open, by who dials whom. ``on_failure`` is told of each attempt to open a
     stream that fails."""
 
-    def __init__(self, world: World, on_failure: Callable[[MemberID, MemberID], None]) -> None:
-        self._world = world
+    def __init__(
+        self, scheduler: EventScheduler, on_failure: Callable[[MemberID, MemberID], None]
+    ) -> None:
+        self._scheduler = scheduler
         self._on_failure = on_failure
-        self._kinds: dict[Pair, Door] = {}
+        self._faults: dict[MemberPair, DialFault] = {}
 
-    def kind(self, source: MemberID, target: MemberID) -> Door | None:
+    def get_fault(self, source: MemberID, target: MemberID) -> DialFault | None:
         """None if the door is open."""
-        return self._kinds.get((source, target))
+        return self._faults.get((source, target))
 
-    def lets(self, source: MemberID, target: MemberID) -> bool:
+    def can_dial(self, source: MemberID, target: MemberID) -> bool:
         """Whether a connection can be had in the end."""
-        return self.kind(source, target) in (None, Door.LATE)
+        return self.get_fault(source, target) in (None, DialFault.SLOW_DNS)
 
-    def set(self, pairs: Iterable[Pair], kind: Door) -> None:
+    def set_fault(self, pairs: Iterable[MemberPair], fault: DialFault) -> None:
         for pair in pairs:
-            new = pair not in self._kinds
-            self._kinds[pair] = kind
-            if new:
-                self._dial(pair)
+            is_new = pair not in self._faults
+            self._faults[pair] = fault
+            if is_new:
+                self._simulate_redial(pair)
 
-    def open(self, pairs: Iterable[Pair] | None = None) -> None:
+    def clear_faults(self, pairs: Iterable[MemberPair] | None = None) -> None:
         """Some, or all."""
-        for pair in list(self._kinds) if pairs is None else pairs:
-            self._kinds.pop(pair, None)
+        for pair in list(self._faults) if pairs is None else pairs:
+            self._faults.pop(pair, None)
 
-    def _dial(self, pair: Pair) -> None:
-        if pair not in self._kinds:
+    def _simulate_redial(self, pair: MemberPair) -> None:
+        if pair not in self._faults:
             return
-        if not self.lets(*pair):
+        if not self.can_dial(*pair):
             self._on_failure(*pair)
-        self._world.after(REDIAL, self._dial, pair)
+        self._scheduler.call_later(REDIAL_INTERVAL_SECONDS, self._simulate_redial, pair)

@@ -10,28 +10,33 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.common.h2.server.http import HttpHandler, HttpRequest, HttpResponse, split_target
+from kvorum.common.h2.server.http import (
+    HttpHandler,
+    HttpRequest,
+    HttpResponse,
+    split_request_target,
+)
 from kvorum.common.types import MemberID
-from kvorum.member.backend.image import FORMAT
-from kvorum.member.peer.handshake import CLUSTER_ID, IMAGES
-from kvorum.member.peer.http_client import HttpClient, HttpReply
+from kvorum.member.backend.image import RAW_COPY_FORMAT
+from kvorum.member.peer.handshake import CLUSTER_ID_HEADER, DB_FORMAT_HEADER
+from kvorum.member.peer.http_client import ClientResponse, HttpClient
 from kvorum.member.raft.codec import decode_snapshot
 from kvorum.member.raft.types import Snapshot
-from kvorum.member.server.repair.replace_db import NoDatabase
-from kvorum.member.server.repair.serve_db import LENGTH_BYTES, PATH
-from sim.doors import LATE, Door
+from kvorum.member.server.repair.replace_db import DatabaseUnavailableError
+from kvorum.member.server.repair.serve_db import DATABASE_PATH, LENGTH_BYTES
+from sim.doors import SLOW_DNS_SECONDS, DialFault
 
 if TYPE_CHECKING:
-    from sim.network import Network
-    from sim.process import Process
+    from sim.network import PeerNetwork
+    from sim.process import SimProcess
 
 _NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 
 
-class SimHttp(HttpClient):
+class SimHttpClient(HttpClient):
     """`kvorum.member.peer.http_client.HttpClient`, as far as it is used."""
 
-    def __init__(self, network: Network, process: Process) -> None:
+    def __init__(self, network: PeerNetwork, process: SimProcess) -> None:
         self._network = network
         self._process = process
 
@@ -45,70 +50,81 @@ class SimHttp(HttpClient):
         body: bytes | AsyncIterable[bytes] = b"",
         timeout: float | None,  # noqa: ASYNC109
         max_body: int = 1 << 20,
-    ) -> HttpReply:
+    ) -> ClientResponse:
         assert isinstance(body, bytes), "streamed requests are not simulated"
-        plain, query = split_target(path)
-        named = [(name.lower(), value) for name, value in headers.items()]
-        named.append(("host", url.partition("://")[2]))
-        request = HttpRequest(method, plain, query, named, body, "1.1")
-        answer: asyncio.Future[HttpReply] = self._process.loop.create_future()
-        world, network = self._network.world, self._network
-        world.after(network.latency(), self._arrive, url, request, answer)
+        bare_path, query = split_request_target(path)
+        header_list = [(name.lower(), value) for name, value in headers.items()]
+        header_list.append(("host", url.partition("://")[2]))
+        request = HttpRequest(method, bare_path, query, header_list, body, "1.1")
+        future: asyncio.Future[ClientResponse] = self._process.loop.create_future()
+        scheduler, network = self._network.scheduler, self._network
+        scheduler.call_later(
+            network.sample_http_latency(), self._deliver_request, url, request, future
+        )
         async with asyncio.timeout(timeout):
-            return await answer
+            return await future
 
-    def _arrive(
+    def _deliver_request(
         self,
         url: str,
         request: HttpRequest,
-        answer: asyncio.Future[HttpReply],
+        future: asyncio.Future[ClientResponse],
         *,
         late: bool = False,
     ) -> None:
-        site = self._network.sites.get(url)
-        door = None if site is None else self._door(site)
-        if site is None or not site.process.alive or door is Door.REFUSES:
-            self._back(lambda: _fail(answer, ConnectionRefusedError(f"{url}: refused")))
-        elif door is Door.LATE and not late:
-            self._network.world.after(LATE, partial(self._arrive, late=True), url, request, answer)
-        elif self._open(site):
-            site.process.spawn(self._serve(site, request, answer))
+        server = self._network.http_servers.get(url)
+        fault = None if server is None else self._get_dial_fault(server)
+        if server is None or not server.process.alive or fault is DialFault.REFUSED:
+            self._send_to_client(
+                lambda: _fail_future(future, ConnectionRefusedError(f"{url}: refused"))
+            )
+        elif fault is DialFault.SLOW_DNS and not late:
+            self._network.scheduler.call_later(
+                SLOW_DNS_SECONDS, partial(self._deliver_request, late=True), url, request, future
+            )
+        elif self._is_reachable(server):
+            server.process.spawn_task(self._serve_request(server, request, future))
 
-    def _door(self, site: Site) -> Door | None:
-        mine = self._network.id_of(self._process)
-        return None if mine is None else self._network.doors.kind(mine, site.member)
+    def _get_dial_fault(self, server: SimPeerServer) -> DialFault | None:
+        local_id = self._network.find_member_id(self._process)
+        return (
+            None if local_id is None else self._network.firewall.get_fault(local_id, server.member)
+        )
 
-    def _open(self, site: Site) -> bool:
+    def _is_reachable(self, server: SimPeerServer) -> bool:
         """Both ways: a connection that hears no answers is none."""
-        mine, theirs = self._network.id_of(self._process), site.member
+        local_id, remote_id = self._network.find_member_id(self._process), server.member
         network = self._network
-        return mine is None or (network.takes(mine, theirs) and network.reaches(theirs, mine))
+        return local_id is None or (
+            network.can_send_request(local_id, remote_id)
+            and network.can_deliver(remote_id, local_id)
+        )
 
-    async def _serve(
-        self, site: Site, request: HttpRequest, answer: asyncio.Future[HttpReply]
+    async def _serve_request(
+        self, server: SimPeerServer, request: HttpRequest, future: asyncio.Future[ClientResponse]
     ) -> None:
-        response: Any = site.handle(request)
+        response: Any = server.handle(request)
         if inspect.isawaitable(response):
             response = await response
         assert isinstance(response, HttpResponse)
         body = response.body
         if not isinstance(body, bytes):
             assert callable(body), "iterators are not simulated"
-            writer = Collected()
+            writer = BufferedResponseWriter()
             body(writer)  # type: ignore[arg-type] # it has what is used of one
             await writer.ended.wait()
             body = bytes(writer.body)
         headers = {name.lower(): value for name, value in response.headers}
-        reply = HttpReply(response.status, headers, body)
-        if self._open(site):
-            self._back(lambda: None if answer.done() else answer.set_result(reply))
+        reply = ClientResponse(response.status, headers, body)
+        if self._is_reachable(server):
+            self._send_to_client(lambda: None if future.done() else future.set_result(reply))
 
-    def _back(self, work: Any) -> None:
+    def _send_to_client(self, callback: Any) -> None:
         network = self._network
-        network.world.after(network.latency(), work, process=self._process)
+        network.scheduler.call_later(network.sample_http_latency(), callback, process=self._process)
 
 
-class Collected:
+class BufferedResponseWriter:
     """A ``ResponseWriter`` whose response arrives as a whole. One that is broken off is empty."""
 
     def __init__(self) -> None:
@@ -129,22 +145,22 @@ class Collected:
         self.ended.set()
 
 
-async def download(http: SimHttp, url: str, cluster: str, target: Path) -> Snapshot:
-    """`kvorum.member.server.repair.replace_db._download`."""
-    headers = {CLUSTER_ID: cluster, IMAGES: FORMAT}
-    reply = await http.request("GET", url, PATH, headers=headers, timeout=5.0)
+async def download_database(http: SimHttpClient, url: str, cluster: str, target: Path) -> Snapshot:
+    """`kvorum.member.server.repair.replace_db._download_database`."""
+    headers = {CLUSTER_ID_HEADER: cluster, DB_FORMAT_HEADER: RAW_COPY_FORMAT}
+    reply = await http.request("GET", url, DATABASE_PATH, headers=headers, timeout=5.0)
     if reply.status != 200 or not reply.body:
-        raise NoDatabase(f"status {reply.status}", is_final=reply.status == 404)
+        raise DatabaseUnavailableError(f"status {reply.status}", is_final=reply.status == 404)
     end = LENGTH_BYTES + int.from_bytes(reply.body[:LENGTH_BYTES], "big")
     await asyncio.to_thread(target.write_bytes, reply.body[end:])
     return decode_snapshot(reply.body[LENGTH_BYTES:end])
 
 
-class Site:
+class SimPeerServer:
     """What a process serves at its peer URL."""
 
     def __init__(
-        self, process: Process, member: MemberID, routes: Mapping[str, HttpHandler]
+        self, process: SimProcess, member: MemberID, routes: Mapping[str, HttpHandler]
     ) -> None:
         self.process = process
         self.member = member
@@ -160,6 +176,6 @@ class Site:
         return handler(request)
 
 
-def _fail(answer: asyncio.Future[HttpReply], error: OSError) -> None:
-    if not answer.done():
-        answer.set_exception(error)
+def _fail_future(future: asyncio.Future[ClientResponse], error: OSError) -> None:
+    if not future.done():
+        future.set_exception(error)

@@ -8,22 +8,22 @@ from typing import Final
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.testing.history import Operation, Put, Revoke
 from sim import words
-from sim.calls import ClientCall, Outcome
-from sim.clients import Caller
+from sim.calls import CallResult, SimClientCall
+from sim.clients import RpcClient
 
-KEYS: Final = 3
-PATIENCE: Final = 5.0
+KEYS_PER_LEASE: Final = 3
+RENEWAL_TIMEOUT_SECONDS: Final = 5.0
 """Seconds that a renewal may take."""
 
 
 @dataclass(slots=True)
-class Hold:
+class LeaseHistory:
     """A lease as its client knows it. ``renewals``: (asked at, answered at, time to live), the
     grant first, in the world's seconds."""
 
     id: int
     renewals: list[tuple[float, float, int]] = field(default_factory=list)
-    asked_to_end: float | None = None
+    revoke_requested_at: float | None = None
     """When its revocation was first asked for."""
 
 
@@ -31,113 +31,121 @@ class LeaseClient:
     """Grants a lease, hangs keys on it, renews it for a while, and lets it go: by itself, or by a
     revocation. Then another one."""
 
-    def __init__(self, caller: Caller, number: int) -> None:
+    def __init__(self, rpc: RpcClient, number: int) -> None:
         self.stopped = False
-        self.holds: list[Hold] = []
-        self._caller = caller
-        self._random = caller.random
+        self.leases: list[LeaseHistory] = []
+        self._rpc = rpc
+        self._random = rpc.random
         self._number = number
-        self._left = 0
+        self._renewals_left = 0
 
     def start(self) -> None:
-        self._caller.world.after(self._random.expovariate(1 / 0.3), self._grant)
+        self._rpc.scheduler.call_later(self._random.expovariate(1 / 0.3), self._grant_lease)
 
-    def _grant(self) -> None:
+    def _grant_lease(self) -> None:
         if self.stopped:
             return
-        lease = (self._number << 20) + len(self.holds) + 1
-        hold = Hold(lease)
-        self.holds.append(hold)
+        lease_id = (self._number << 20) + len(self.leases) + 1
+        lease = LeaseHistory(lease_id)
+        self.leases.append(lease)
         ttl = self._random.randint(1, 3)
-        request = pb.LeaseGrantRequest(ID=lease, TTL=ttl).SerializeToString()
-        began = self._caller.world.now
+        request = pb.LeaseGrantRequest(ID=lease_id, TTL=ttl).SerializeToString()
+        sent_at = self._rpc.scheduler.now
 
-        def done(outcome: Outcome) -> None:
+        def on_done(outcome: CallResult) -> None:
             if outcome.code:
-                self._forget(hold, began)
+                self._abandon_lease(lease, sent_at)
                 return
-            granted = pb.LeaseGrantResponse.FromString(outcome.message).TTL
-            hold.renewals.append((began, self._caller.world.now, granted))
+            granted_ttl = pb.LeaseGrantResponse.FromString(outcome.message).TTL
+            lease.renewals.append((sent_at, self._rpc.scheduler.now, granted_ttl))
             # It may end by itself from when its first time is up, as all members count it.
-            self._may_end(hold, began)
-            self._left = self._random.randint(0, 6)
-            self._put(hold, KEYS)
+            self._record_possible_expiry(lease, sent_at)
+            self._renewals_left = self._random.randint(0, 6)
+            self._attach_keys(lease, KEYS_PER_LEASE)
 
-        if not self._caller.unary(words.GRANT, request, done):
-            self._forget(hold, began)
+        if not self._rpc.call_unary(words.GRANT, request, on_done):
+            self._abandon_lease(lease, sent_at)
 
-    def _forget(self, hold: Hold, began: float) -> None:
+    def _abandon_lease(self, lease: LeaseHistory, sent_at: float) -> None:
         """Nobody knows whether it was granted; nothing hangs on it."""
-        self._may_end(hold, began)
+        self._record_possible_expiry(lease, sent_at)
         self.start()
 
-    def _may_end(self, hold: Hold, began: float) -> None:
-        self._caller.records.operations.append(Operation("expiry", Revoke(hold.id), began))
+    def _record_possible_expiry(self, lease: LeaseHistory, sent_at: float) -> None:
+        self._rpc.history.operations.append(Operation("expiry", Revoke(lease.id), sent_at))
 
-    def _put(self, hold: Hold, left: int) -> None:
-        if self.stopped or not left:
-            self._renew_later(hold)
+    def _attach_keys(self, lease: LeaseHistory, keys_left: int) -> None:
+        if self.stopped or not keys_left:
+            self._schedule_renewal(lease)
             return
-        key = b"lease%d.%d" % (self._number, left)
-        value = b"%d.%d" % (hold.id, left)
-        put = Put(key, value, lease=hold.id)
-        self._caller.ask(put, lambda operation: self._put(hold, left - 1))
+        key = b"lease%d.%d" % (self._number, keys_left)
+        value = b"%d.%d" % (lease.id, keys_left)
+        put = Put(key, value, lease=lease.id)
+        self._rpc.send_request(put, lambda operation: self._attach_keys(lease, keys_left - 1))
 
-    def _renew_later(self, hold: Hold) -> None:
+    def _schedule_renewal(self, lease: LeaseHistory) -> None:
         if self.stopped:
             return
-        if self._left <= 0:
-            self._let_go(hold)
+        if self._renewals_left <= 0:
+            self._revoke_or_let_expire(lease)
             return
-        self._left -= 1
-        ttl = hold.renewals[-1][2]
-        self._caller.world.after(self._random.uniform(0.05, 0.6) * ttl, self._renew, hold)
+        self._renewals_left -= 1
+        ttl = lease.renewals[-1][2]
+        self._rpc.scheduler.call_later(
+            self._random.uniform(0.05, 0.6) * ttl, self._renew_lease, lease
+        )
 
-    def _renew(self, hold: Hold) -> None:
+    def _renew_lease(self, lease: LeaseHistory) -> None:
         if self.stopped:
             return
-        began = self._caller.world.now
-        calls: list[ClientCall] = []
+        sent_at = self._rpc.scheduler.now
+        calls: list[SimClientCall] = []
 
-        def answered(message: bytes) -> None:
+        def on_response(message: bytes) -> None:
             ttl = pb.LeaseKeepAliveResponse.FromString(message).TTL
             if ttl > 0:
-                hold.renewals.append((began, self._caller.world.now, ttl))
+                lease.renewals.append((sent_at, self._rpc.scheduler.now, ttl))
             else:
-                self._left = 0
-            calls[0].end(Outcome(0))
+                self._renewals_left = 0
+            calls[0].end(CallResult(0))
 
-        def ended(outcome: Outcome) -> None:
-            self._renew_later(hold)
+        def on_end(outcome: CallResult) -> None:
+            self._schedule_renewal(lease)
 
-        call = self._caller.stream(words.KEEP_ALIVE, answered, ended)
+        call = self._rpc.open_stream(words.KEEP_ALIVE, on_response, on_end)
         if call is None:
-            self._renew_later(hold)
+            self._schedule_renewal(lease)
             return
         calls.append(call)
-        call.send(pb.LeaseKeepAliveRequest(ID=hold.id).SerializeToString())
-        self._caller.world.after(PATIENCE, call.end, Outcome(1, error="deadline", by_server=False))
+        call.send(pb.LeaseKeepAliveRequest(ID=lease.id).SerializeToString())
+        self._rpc.scheduler.call_later(
+            RENEWAL_TIMEOUT_SECONDS, call.end, CallResult(1, error="deadline", from_server=False)
+        )
 
-    def _let_go(self, hold: Hold) -> None:
+    def _revoke_or_let_expire(self, lease: LeaseHistory) -> None:
         if self._random.random() < 0.4:
-            hold.asked_to_end = self._caller.world.now
-            self._caller.ask(Revoke(hold.id), lambda operation: self.start())
+            lease.revoke_requested_at = self._rpc.scheduler.now
+            self._rpc.send_request(Revoke(lease.id), lambda operation: self.start())
         else:
-            self._caller.world.after(self._random.uniform(0, 3), self.start)
+            self._rpc.scheduler.call_later(self._random.uniform(0, 3), self.start)
 
 
-def judge(holds: list[Hold], revoked: dict[int, float], drift: float) -> list[str]:
+def check_no_early_lease_expiry(
+    leases: list[LeaseHistory], revoked: dict[int, float], drift: float
+) -> list[str]:
     """A lease that is not revoked by its client lives as long as the last answer promised, counted
     from when that was asked for; a clock that gains makes that a little shorter."""
-    wrong = []
-    for hold in holds:
-        end = revoked.get(hold.id)
-        if end is None or (hold.asked_to_end is not None and hold.asked_to_end <= end):
+    violations = []
+    for lease in leases:
+        revoked_at = revoked.get(lease.id)
+        if revoked_at is None or (
+            lease.revoke_requested_at is not None and lease.revoke_requested_at <= revoked_at
+        ):
             continue
-        for asked, answered, ttl in hold.renewals:
-            if end < asked + ttl / (1 + drift):
-                wrong.append(
-                    f"lease {hold.id} ended at {end:.6f}, but asked at {asked:.6f} and answered"
-                    f" at {answered:.6f} it was promised {ttl} s"
+        for sent_at, acked_at, ttl in lease.renewals:
+            if revoked_at < sent_at + ttl / (1 + drift):
+                violations.append(
+                    f"lease {lease.id} ended at {revoked_at:.6f}, but asked at {sent_at:.6f} and answered"
+                    f" at {acked_at:.6f} it was promised {ttl} s"
                 )
-    return wrong
+    return violations

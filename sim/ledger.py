@@ -16,37 +16,37 @@ from zlib import crc32
 from kvorum.common.types import Index, MemberID
 from kvorum.member.backend import BackendError
 from kvorum.member.raft.types import NO_LIMIT, Entry, EntryType, Message, MsgType, StateType
-from kvorum.member.server.errors import DivergedDatabase, StartError
+from kvorum.member.server.errors import DivergedDatabaseError, StartError
 from kvorum.member.wal.errors import WALError
-from sim.process import Process
+from sim.process import SimProcess
 
 if TYPE_CHECKING:
     from kvorum.member.raft.core import Raft
-    from kvorum.member.raft.tracker import TrackedConfig
-    from sim.cluster import Cluster
-    from sim.member import Member
+    from kvorum.member.raft.tracker import MembershipConfig
+    from sim.cluster import SimCluster
+    from sim.member import SimMember
 
 
-TAIL: Final = 20
+CHECKED_TAIL_ENTRIES: Final = 20
 """So many entries at the end of a log are looked at after each event."""
 
 
 @dataclass(slots=True)
-class Life:
+class ObservedMemberState:
     """A running process, and where it stood when it was last looked at."""
 
-    member: Member
+    member: SimMember
     raft: Raft
     term: int
     commit: int
     applied: int
     revision: int
-    config: TrackedConfig
-    led: int = 0
+    config: MembershipConfig
+    last_leader_term: int = 0
 
 
 @dataclass(slots=True)
-class Promises:
+class AcknowledgedRaftState:
     """What a member has told others to be safe on its disk."""
 
     term: int = 0
@@ -55,22 +55,22 @@ class Promises:
 
 
 @dataclass(slots=True)
-class Book:
+class ClusterHistory:
     """What is true of the whole cluster, for ever."""
 
     leaders: dict[int, MemberID] = field(default_factory=dict)
     votes: dict[tuple[MemberID, int], MemberID] = field(default_factory=dict)
     terms: dict[int, int] = field(default_factory=dict)
     """Of each committed entry, by index."""
-    decided: dict[int, int] = field(default_factory=dict)
+    last_commit_by_term: dict[int, int] = field(default_factory=dict)
     """The newest entry that was committed in a term, by that term."""
     contents: dict[int, tuple[int, int, int]] = field(default_factory=dict)
     """Of each applied entry: term, type, checksum."""
-    before: dict[tuple[int, int], int] = field(default_factory=dict)
+    previous_terms: dict[tuple[int, int], int] = field(default_factory=dict)
     """The term of the entry before one, by that one's index and term."""
     revisions: dict[int, int] = field(default_factory=dict)
     """After each applied entry, as far as it was looked at."""
-    tables: dict[int, int] = field(default_factory=dict)
+    table_digests: dict[int, int] = field(default_factory=dict)
     """The digest of the small tables after each applied entry, as far as it was looked at."""
     records: dict[bytes, bytes] = field(default_factory=dict)
     """Of each revision of the key space, by its key."""
@@ -79,32 +79,32 @@ class Book:
     """When a lease was first revoked anywhere, by its id."""
 
 
-class Ledger:
-    """See the module. ``wrong`` has the violations."""
+class InvariantChecker:
+    """See the module. ``violations`` has the violations."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self.book = Book()
-        self.wrong: list[str] = []
+    def __init__(self, cluster: SimCluster) -> None:
+        self.history = ClusterHistory()
+        self.violations: list[str] = []
         self.applied_entries = 0
-        self.on_pending_member: Callable[[Member], None] = lambda member: None
+        self.on_pending_member: Callable[[SimMember], None] = lambda member: None
         self._cluster = cluster
-        self._lives: dict[Process, Life] = {}
-        self._promises: dict[MemberID, Promises] = {}
+        self._observed: dict[SimProcess, ObservedMemberState] = {}
+        self._acked: dict[MemberID, AcknowledgedRaftState] = {}
 
-    def complain(self, text: str) -> None:
-        if len(self.wrong) < 20:
-            self.wrong.append(f"at {self._cluster.world.now:.6f}: {text}")
+    def report_violation(self, text: str) -> None:
+        if len(self.violations) < 20:
+            self.violations.append(f"at {self._cluster.scheduler.now:.6f}: {text}")
             self._cluster.trace(f"WRONG {text}")
 
     # Processes come and go
 
-    def booted(self, member: Member) -> None:
+    def on_member_boot(self, member: SimMember) -> None:
         """A process has read its disk and has not yet begun to take part."""
         server, process = member.server, member.process
         assert server is not None
         assert process is not None
         raft: Raft = server.consensus.raft._node.raft
-        life = Life(
+        observed = ObservedMemberState(
             member,
             raft,
             raft.term,
@@ -113,278 +113,328 @@ class Ledger:
             server.state.store.rev,
             raft.tracker.config,
         )
-        self._lives[process] = life
-        self._check_memory(member, raft)
-        self._listen_to_applier(life, server)
-        self._listen_to_lessor(server)
+        self._observed[process] = observed
+        self._check_durability(member, raft)
+        self._instrument_applier(observed, server)
+        self._instrument_lessor(server)
 
-    def ended(self, member: Member) -> None:
+    def on_member_exit(self, member: SimMember) -> None:
         assert member.process is not None
-        self._lives.pop(member.process, None)
+        self._observed.pop(member.process, None)
 
-    def is_removed(self, member: Member) -> bool:
+    def is_removed(self, member: SimMember) -> bool:
         """Whether the cluster has decided to be without a member."""
-        if member.is_damaged:
+        if member.may_be_corrupt:
             return False  # it comes back under another id
         removed = [
             m.server.state.cluster.removed for m in self._cluster.members if m.alive and m.server
         ]
-        return any(member.id in each for each in removed)
+        return any(member.id in ids for ids in removed)
 
-    def may_fail(self, member: Member, error: BaseException) -> bool:
+    def is_expected_failure(self, member: SimMember, error: BaseException) -> bool:
         """Whether that a member ends is in order: it was removed, its disk has failed, or it could
         not join yet."""
-        reasons = ("CannotJoin", "Removed")
+        expected_errors = ("CannotJoin", "Removed")
         # Members never differ in a correct run, so this error is not caused by the disk.
-        is_damage = isinstance(error, BackendError | StartError | WALError)
-        is_damage = is_damage and not isinstance(error, DivergedDatabase)
-        is_ill = member.disk.failed or (member.is_damaged and is_damage)
-        return is_ill or self.is_removed(member) or type(error).__name__ in reasons
+        is_corruption = isinstance(error, BackendError | StartError | WALError)
+        is_corruption = is_corruption and not isinstance(error, DivergedDatabaseError)
+        has_disk_fault = member.disk.failed or (member.may_be_corrupt and is_corruption)
+        return has_disk_fault or self.is_removed(member) or type(error).__name__ in expected_errors
 
-    def _check_memory(self, member: Member, raft: Raft) -> None:
+    def _check_durability(self, member: SimMember, raft: Raft) -> None:
         """Durability: what it has told others it still knows."""
-        promised = self._promises.setdefault(raft.id, Promises())
-        if raft.term < promised.term:
-            self.complain(f"{member} forgot term {promised.term}, it is back at {raft.term}")
-        if raft.term == promised.acked_term and raft.log.last_index() < promised.acked_index:
-            self.complain(
-                f"{member} forgot entries: it acknowledged {promised.acked_index} in term"
-                f" {promised.acked_term}, its log ends at {raft.log.last_index()}"
+        acked = self._acked.setdefault(raft.id, AcknowledgedRaftState())
+        if raft.term < acked.term:
+            self.report_violation(f"{member} forgot term {acked.term}, it is back at {raft.term}")
+        if raft.term == acked.acked_term and raft.log.last_index() < acked.acked_index:
+            self.report_violation(
+                f"{member} forgot entries: it acknowledged {acked.acked_index} in term"
+                f" {acked.acked_term}, its log ends at {raft.log.last_index()}"
             )
         log = raft.log
         entries = log.entries_from(log.first_index(), NO_LIMIT)
-        self._match(f"{member} starts with", log.term(Index(log.first_index() - 1)), entries)
-        voted = self.book.votes.get((raft.id, raft.term))
+        self._check_log_matching(
+            f"{member} starts with", log.term(Index(log.first_index() - 1)), entries
+        )
+        voted = self.history.votes.get((raft.id, raft.term))
         if voted is not None and raft.vote != voted:
-            self.complain(f"{member} forgot its vote for {voted:x} in term {raft.term}")
+            self.report_violation(f"{member} forgot its vote for {voted:x} in term {raft.term}")
 
     # Messages
 
-    def sent(self, message: Message) -> None:
+    def on_message_sent(self, message: Message) -> None:
         """Everything that leaves a member."""
         kind = message.type
         if kind is MsgType.APP:
-            self._match(f"{message.from_:x} sends", message.log_term, message.entries)
+            self._check_log_matching(f"{message.from_:x} sends", message.log_term, message.entries)
         elif kind is MsgType.APP_RESP and not message.reject:
-            promised = self._promises.setdefault(message.from_, Promises())
-            promised.term = max(promised.term, message.term)
-            if message.term > promised.acked_term:
-                promised.acked_term, promised.acked_index = message.term, message.index
-            promised.acked_index = max(promised.acked_index, message.index)
+            acked = self._acked.setdefault(message.from_, AcknowledgedRaftState())
+            acked.term = max(acked.term, message.term)
+            if message.term > acked.acked_term:
+                acked.acked_term, acked.acked_index = message.term, message.index
+            acked.acked_index = max(acked.acked_index, message.index)
         elif kind is MsgType.VOTE_RESP and not message.reject:
-            promised = self._promises.setdefault(message.from_, Promises())
-            promised.term = max(promised.term, message.term)
-            self._vote(message.from_, message.term, message.to)
+            acked = self._acked.setdefault(message.from_, AcknowledgedRaftState())
+            acked.term = max(acked.term, message.term)
+            self._check_one_vote_per_term(message.from_, message.term, message.to)
         elif kind is MsgType.VOTE:  # the own vote must outlive a crash, too
-            promised = self._promises.setdefault(message.from_, Promises())
-            promised.term = max(promised.term, message.term)
-            self._vote(message.from_, message.term, message.from_)
+            acked = self._acked.setdefault(message.from_, AcknowledgedRaftState())
+            acked.term = max(acked.term, message.term)
+            self._check_one_vote_per_term(message.from_, message.term, message.from_)
 
-    def _match(self, who: str, term_before: int | None, entries: Iterable[Entry]) -> None:
+    def _check_log_matching(
+        self, context: str, previous_term: int | None, entries: Iterable[Entry]
+    ) -> None:
         """Log matching: wherever an entry of some index and term is, the one before it is the
         same."""
-        before = self.book.before
+        previous_terms = self.history.previous_terms
         for entry in entries:
-            known = before.setdefault((entry.index, entry.term), term_before or 0)
-            if term_before is not None and known != term_before:
-                self.complain(
-                    f"{who} {entry.term}/{entry.index} after term {term_before}, elsewhere it"
-                    f" comes after term {known}"
+            expected = previous_terms.setdefault((entry.index, entry.term), previous_term or 0)
+            if previous_term is not None and expected != previous_term:
+                self.report_violation(
+                    f"{context} {entry.term}/{entry.index} after term {previous_term}, elsewhere it"
+                    f" comes after term {expected}"
                 )
                 return
-            term_before = entry.term
+            previous_term = entry.term
 
-    def _vote(self, member: MemberID, term: int, candidate: MemberID) -> None:
+    def _check_one_vote_per_term(self, member: MemberID, term: int, candidate: MemberID) -> None:
         """Election safety: one vote a term."""
-        first = self.book.votes.setdefault((member, term), candidate)
+        first = self.history.votes.setdefault((member, term), candidate)
         if first != candidate:
-            self.complain(f"{member:x} voted for {first:x} and {candidate:x} in term {term}")
+            self.report_violation(
+                f"{member:x} voted for {first:x} and {candidate:x} in term {term}"
+            )
 
     # After every event
 
-    def after_turn(self, process: Process) -> None:
-        life = self._lives.get(process)
-        if life is None:
+    def check_after_event(self, process: SimProcess) -> None:
+        observed = self._observed.get(process)
+        if observed is None:
             return
-        raft = life.raft
+        raft = observed.raft
         commit = raft.log.committed
-        if raft.term != life.term:
-            if raft.term < life.term:
-                self.complain(f"{life.member} went from term {life.term} to {raft.term}")
-            life.term = raft.term
-        if commit != life.commit:
-            self._committed(life, commit)
-        life.config = raft.tracker.config
+        if raft.term != observed.term:
+            if raft.term < observed.term:
+                self.report_violation(
+                    f"{observed.member} went from term {observed.term} to {raft.term}"
+                )
+            observed.term = raft.term
+        if commit != observed.commit:
+            self._check_commit_advance(observed, commit)
+        observed.config = raft.tracker.config
         storage: Any = raft.log.storage
-        terms = [entry.term for entry in storage._entries[-TAIL:]]
+        terms = [entry.term for entry in storage._entries[-CHECKED_TAIL_ENTRIES:]]
         if terms != sorted(terms):
-            self.complain(
-                f"{life.member} has entries of an earlier term behind later ones: {terms}"
+            self.report_violation(
+                f"{observed.member} has entries of an earlier term behind later ones: {terms}"
             )
-        if raft.state is StateType.LEADER and life.led != raft.term:
-            life.led = raft.term
-            self._elected(life)
+        if raft.state is StateType.LEADER and observed.last_leader_term != raft.term:
+            observed.last_leader_term = raft.term
+            self._check_new_leader(observed)
 
-    def _elected(self, life: Life) -> None:
+    def _check_new_leader(self, observed: ObservedMemberState) -> None:
         """Election safety and leader completeness."""
-        raft, term = life.raft, life.raft.term
-        first = self.book.leaders.setdefault(term, raft.id)
-        self._cluster.trace(f"{life.member} leads in term {term}")
+        raft, term = observed.raft, observed.raft.term
+        first = self.history.leaders.setdefault(term, raft.id)
+        self._cluster.trace(f"{observed.member} leads in term {term}")
         if first != raft.id:
-            self.complain(f"{first:x} and {raft.id:x} both lead in term {term}")
-        self._vote(raft.id, term, raft.id)
-        self._has_all(life)
+            self.report_violation(f"{first:x} and {raft.id:x} both lead in term {term}")
+        self._check_one_vote_per_term(raft.id, term, raft.id)
+        self._check_leader_completeness(observed)
 
-    def _has_all(self, life: Life) -> None:
+    def _check_leader_completeness(self, observed: ObservedMemberState) -> None:
         """What was committed in earlier terms. A member that stood still may learn that it was
         elected when there is a leader of a later term, of whose entries it knows nothing."""
-        log, terms = life.raft.log, self.book.terms
-        earlier = [index for term, index in self.book.decided.items() if term < life.raft.term]
+        log, terms = observed.raft.log, self.history.terms
+        earlier = [
+            index
+            for term, index in self.history.last_commit_by_term.items()
+            if term < observed.raft.term
+        ]
         for index in range(max(log.first_index(), 1), max(earlier, default=0) + 1):
             if index in terms and log.term(index) != terms[index]:  # type: ignore[arg-type]
-                self.complain(
-                    f"{life.member} leads in term {life.raft.term} with term"
+                self.report_violation(
+                    f"{observed.member} leads in term {observed.raft.term} with term"
                     f" {log.term(index)} at {index}, committed with {terms[index]}"  # type: ignore[arg-type]
                 )
                 return
 
-    def _committed(self, life: Life, commit: int) -> None:
+    def _check_commit_advance(self, observed: ObservedMemberState, commit: int) -> None:
         """State machine safety, as early as can be: the terms at committed indexes agree."""
-        if commit < life.commit:
-            self.complain(f"{life.member} went from commit {life.commit} to {commit}")
-        log, terms = life.raft.log, self.book.terms
-        grown = False
-        for index in range(max(life.commit + 1, log.first_index()), commit + 1):
+        if commit < observed.commit:
+            self.report_violation(
+                f"{observed.member} went from commit {observed.commit} to {commit}"
+            )
+        log, terms = observed.raft.log, self.history.terms
+        has_new_commits = False
+        for index in range(max(observed.commit + 1, log.first_index()), commit + 1):
             term = log.term(index)  # type: ignore[arg-type]
             if term is None:
                 continue
-            known = terms.get(index)
-            if known is None:
+            expected = terms.get(index)
+            if expected is None:
                 terms[index] = term
-                grown = True
-            elif known != term:
-                self.complain(f"{life.member} commits {term}/{index}, others have {known}/{index}")
-        life.commit = commit
-        if grown:
+                has_new_commits = True
+            elif expected != term:
+                self.report_violation(
+                    f"{observed.member} commits {term}/{index}, others have {expected}/{index}"
+                )
+        observed.commit = commit
+        if has_new_commits:
             # Seen first at the leader: others hear of it in a later event, or in a later term.
-            decided, present = self.book.decided, life.raft.term
-            decided[present] = max(commit, decided.get(present, 0))
-            self._leaders_have(commit)
-            if life.raft.state is StateType.LEADER:
-                self._decided(life, commit)
+            last_commits, current_term = self.history.last_commit_by_term, observed.raft.term
+            last_commits[current_term] = max(commit, last_commits.get(current_term, 0))
+            self._check_leaders_have_entry(commit)
+            if observed.raft.state is StateType.LEADER:
+                self._check_commit_quorum(observed, commit)
 
-    def _decided(self, life: Life, index: int) -> None:
+    def _check_commit_quorum(self, observed: ObservedMemberState, index: int) -> None:
         """A leader commits entries of its own term (5.4.2), which a majority has on disk: of the
         members before this event or after it. Those who are down may have it or not."""
-        raft = life.raft
+        raft = observed.raft
         term = raft.log.term(index)  # type: ignore[arg-type]
         if term != raft.term:
-            self.complain(f"{life.member} in term {raft.term} commits {term}/{index} by counting")
-        running = {each.raft.id: each.raft for each in self._lives.values()}
-        has = {each: _has(other, index, term) for each, other in running.items()}
-        if not any(_may_decide(config, has) for config in (life.config, raft.tracker.config)):
-            self.complain(f"{life.member} commits {term}/{index}, which no majority has on disk")
+            self.report_violation(
+                f"{observed.member} in term {raft.term} commits {term}/{index} by counting"
+            )
+        running = {peer.raft.id: peer.raft for peer in self._observed.values()}
+        has_entry = {
+            member_id: _has_entry_on_disk(other, index, term)
+            for member_id, other in running.items()
+        }
+        if not any(
+            _may_have_quorum(config, has_entry) for config in (observed.config, raft.tracker.config)
+        ):
+            self.report_violation(
+                f"{observed.member} commits {term}/{index}, which no majority has on disk"
+            )
 
-    def _leaders_have(self, index: int) -> None:
+    def _check_leaders_have_entry(self, index: int) -> None:
         """Leader completeness, for those elected before the commit was heard of."""
-        term = self.book.terms.get(index)
-        for life in self._lives.values():
-            raft = life.raft
+        term = self.history.terms.get(index)
+        for observed in self._observed.values():
+            raft = observed.raft
             if raft.state is not StateType.LEADER or term is None or raft.term <= term:
                 continue
-            mine = raft.log.term(index)  # type: ignore[arg-type]
-            if (mine is not None and mine != term) or raft.log.last_index() < index:
-                self.complain(
-                    f"{life.member} leads in term {raft.term} without the committed {term}/{index}"
+            actual = raft.log.term(index)  # type: ignore[arg-type]
+            if (actual is not None and actual != term) or raft.log.last_index() < index:
+                self.report_violation(
+                    f"{observed.member} leads in term {raft.term} without the committed {term}/{index}"
                 )
 
     # What entries do
 
-    def _listen_to_applier(self, life: Life, server: Any) -> None:
+    def _instrument_applier(self, observed: ObservedMemberState, server: Any) -> None:
         apply: Callable[..., Any] = server.consensus.applier.apply
 
-        def wrapped(entries: Sequence[Entry], change_conf: Callable[..., Any], until: float) -> Any:
-            before = server.consensus.applier.index
-            if before != life.applied:
-                self._jumped(life, before, server.state.store.rev)
+        def apply_and_check(
+            entries: Sequence[Entry], change_conf: Callable[..., Any], until: float
+        ) -> Any:
+            applied_before = server.consensus.applier.index
+            if applied_before != observed.applied:
+                self._check_installed_snapshot(observed, applied_before, server.state.store.rev)
             configurations = []
 
-            def changing(change: object) -> Any:
+            def record_conf_change(change: object) -> Any:
                 configurations.append(change_conf(change))
                 return configurations[-1]
 
-            result = apply(entries, changing, until)
-            entries = [one for one in entries if one.index <= server.consensus.applier.index]
+            result = apply(entries, record_conf_change, until)
+            entries = [entry for entry in entries if entry.index <= server.consensus.applier.index]
             if entries:  # there are none if the first one waits for a damaged record
-                self._applied(life, entries, server, result)
-                self._configured(life, entries, configurations)
+                self._check_applied_entries(observed, entries, server, result)
+                self._check_conf_changes(observed, entries, configurations)
             return result
 
-        server.consensus.applier.apply = wrapped
+        server.consensus.applier.apply = apply_and_check
 
-    def _jumped(self, life: Life, index: int, revision: int) -> None:
+    def _check_installed_snapshot(
+        self, observed: ObservedMemberState, index: int, revision: int
+    ) -> None:
         """A snapshot has replaced the state."""
-        self._cluster.trace(f"{life.member} has a snapshot of {index} in place of {life.applied}")
-        if index < life.applied:
-            self.complain(f"{life.member} went from entry {life.applied} to {index}")
-        life.applied, life.revision = index, revision
-        self._agree(life, self.book.revisions, index, revision)
+        self._cluster.trace(
+            f"{observed.member} has a snapshot of {index} in place of {observed.applied}"
+        )
+        if index < observed.applied:
+            self.report_violation(
+                f"{observed.member} went from entry {observed.applied} to {index}"
+            )
+        observed.applied, observed.revision = index, revision
+        self._check_members_agree(observed, self.history.revisions, index, revision)
 
-    def _applied(self, life: Life, entries: Sequence[Entry], server: Any, batch: Any) -> None:
+    def _check_applied_entries(
+        self, observed: ObservedMemberState, entries: Sequence[Entry], server: Any, batch: Any
+    ) -> None:
         """State machine safety: everybody applies the same, in order, with the same effect."""
-        book = self.book
-        if entries[0].index != life.applied + 1:
-            self.complain(f"{life.member} applies {entries[0].index} after {life.applied}")
+        history = self.history
+        if entries[0].index != observed.applied + 1:
+            self.report_violation(
+                f"{observed.member} applies {entries[0].index} after {observed.applied}"
+            )
         for entry in entries:
             content = (entry.term, int(entry.type), crc32(entry.data))
-            known = book.contents.get(entry.index)
-            if known is None:
-                book.contents[entry.index] = content
+            expected = history.contents.get(entry.index)
+            if expected is None:
+                history.contents[entry.index] = content
                 self.applied_entries += 1
-            elif known != content:
-                self.complain(
-                    f"{life.member} applies {content} at {entry.index}, others {known}"
+            elif expected != content:
+                self.report_violation(
+                    f"{observed.member} applies {content} at {entry.index}, others {expected}"
                     " (term, type, checksum)"
                 )
-        life.applied = entries[-1].index
-        self._agree(life, book.revisions, life.applied, server.state.store.rev)
-        self._agree(life, book.tables, life.applied, server.state.digest.essential)
-        if batch.members and server.state.cluster.pending is not None:
-            self.on_pending_member(life.member)
-        if server.state.store.rev < life.revision:
-            self.complain(
-                f"{life.member} went from revision {life.revision} to {server.state.store.rev}"
+        observed.applied = entries[-1].index
+        self._check_members_agree(
+            observed, history.revisions, observed.applied, server.state.store.rev
+        )
+        self._check_members_agree(
+            observed, history.table_digests, observed.applied, server.state.digest.essential
+        )
+        if batch.member_changes and server.state.cluster.pending_replacement is not None:
+            self.on_pending_member(observed.member)
+        if server.state.store.rev < observed.revision:
+            self.report_violation(
+                f"{observed.member} went from revision {observed.revision} to {server.state.store.rev}"
             )
-        life.revision = server.state.store.rev
+        observed.revision = server.state.store.rev
         for key, _, record, _ in batch.changes:
-            if book.records.setdefault(key, record) != record:
-                self.complain(f"{life.member} has another record at revision {key.hex()}")
+            if history.records.setdefault(key, record) != record:
+                self.report_violation(
+                    f"{observed.member} has another record at revision {key.hex()}"
+                )
 
-    def _configured(
-        self, life: Life, entries: Sequence[Entry], configurations: Sequence[object]
+    def _check_conf_changes(
+        self,
+        observed: ObservedMemberState,
+        entries: Sequence[Entry],
+        configurations: Sequence[object],
     ) -> None:
         """Each change of the members leads everywhere to the same ones."""
         changes = [entry.index for entry in entries if entry.type is not EntryType.NORMAL]
         for index, configuration in zip(changes, configurations, strict=True):
-            self._agree(life, self.book.configurations, index, configuration)
+            self._check_members_agree(observed, self.history.configurations, index, configuration)
 
-    def _agree(self, life: Life, known: dict[int, Any], index: int, mine: object) -> None:
-        first = known.setdefault(index, mine)
-        if first != mine:
-            self.complain(f"{life.member} is at {mine} after entry {index}, others at {first}")
+    def _check_members_agree(
+        self, observed: ObservedMemberState, by_index: dict[int, Any], index: int, actual: object
+    ) -> None:
+        first = by_index.setdefault(index, actual)
+        if first != actual:
+            self.report_violation(
+                f"{observed.member} is at {actual} after entry {index}, others at {first}"
+            )
 
-    def _listen_to_lessor(self, server: Any) -> None:
+    def _instrument_lessor(self, server: Any) -> None:
         revoke: Callable[..., Any] = server.state.lessor.revoke
 
-        def wrapped(lease: int) -> Any:
+        def revoke_and_record(lease: int) -> Any:
             keys = revoke(lease)
-            self.book.revoked.setdefault(lease, self._cluster.world.now)
+            self.history.revoked.setdefault(lease, self._cluster.scheduler.now)
             return keys
 
-        server.state.lessor.revoke = wrapped
+        server.state.lessor.revoke = revoke_and_record
 
 
-def _has(raft: Raft, index: int, term: int | None) -> bool:
+def _has_entry_on_disk(raft: Raft, index: int, term: int | None) -> bool:
     """Whether a member has an entry on its disk, or a snapshot in place of it.
 
     Its storage is asked, which gets what is on the disk: the state machine passes over the word on
@@ -396,7 +446,7 @@ def _has(raft: Raft, index: int, term: int | None) -> bool:
     return index <= storage.last_index() and storage.term(Index(index)) == term
 
 
-def _may_decide(config: TrackedConfig, has: dict[MemberID, bool]) -> bool:
+def _may_have_quorum(config: MembershipConfig, has_entry: dict[MemberID, bool]) -> bool:
     """Whether so many may have it that each half of a configuration has a majority."""
     halves = filter(None, (config.voters, config.outgoing))
-    return all(sum(has.get(v, True) for v in half) > len(half) // 2 for half in halves)
+    return all(sum(has_entry.get(v, True) for v in half) > len(half) // 2 for half in halves)

@@ -12,25 +12,25 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 
-class TooLong(KeyboardInterrupt):
+class CpuLimitExceeded(KeyboardInterrupt):
     """As Ctrl-C: nothing that runs holds it up, tasks of asyncio included."""
 
 
 @contextmanager
-def computing(seconds: float) -> Iterator[None]:
-    """Raise `TooLong` where more than so many seconds of computing have passed. Outside of the
+def limit_cpu_time(seconds: float) -> Iterator[None]:
+    """Raise `CpuLimitExceeded` where more than so many seconds of computing have passed. Outside of the
     main thread, which alone gets signals, there is no limit."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
 
-    def stop(*_: object) -> None:
-        raise TooLong(f"more than {seconds:g} s of computing")
+    def on_timeout(*_: object) -> None:
+        raise CpuLimitExceeded(f"more than {seconds:g} s of computing")
 
-    before = signal.signal(signal.SIGVTALRM, stop)
+    previous_handler = signal.signal(signal.SIGVTALRM, on_timeout)
     signal.setitimer(signal.ITIMER_VIRTUAL, seconds)
     try:
         yield
     finally:
         signal.setitimer(signal.ITIMER_VIRTUAL, 0)
-        signal.signal(signal.SIGVTALRM, before)
+        signal.signal(signal.SIGVTALRM, previous_handler)

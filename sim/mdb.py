@@ -13,48 +13,50 @@ from typing import Any, Final
 
 import lmdb
 
-from sim.disk import File
-from sim.image import content
-from sim.system import System
+from sim.disk import FileNode
+from sim.image import decode_image
+from sim.system import FakeSystem
 
-PAGE: Final = 4096
-_PER_PAGE: Final = 16
-Items = dict[bytes, bytes]
+PAGE_BYTES: Final = 4096
+_ENTRIES_PER_PAGE: Final = 16
+TableItems = dict[bytes, bytes]
 
 
-class Tree:
+class FakeLmdbTable:
     """One named database in one state. It is changed by the transaction that has made it."""
 
-    __slots__ = ("_order", "items")
+    __slots__ = ("_sorted_keys", "items")
 
-    def __init__(self, items: Items) -> None:
+    def __init__(self, items: TableItems) -> None:
         self.items = items
-        self._order: list[bytes] | None = None
+        self._sorted_keys: list[bytes] | None = None
 
-    def order(self) -> list[bytes]:
-        if self._order is None:
-            self._order = sorted(self.items)
-        return self._order
+    def sorted_keys(self) -> list[bytes]:
+        if self._sorted_keys is None:
+            self._sorted_keys = sorted(self.items)
+        return self._sorted_keys
 
-    def forget_order(self) -> None:
-        self._order = None
+    def invalidate_sorted_keys(self) -> None:
+        self._sorted_keys = None
 
 
-class Contents:
+class LmdbFileContents:
     """What a database file holds, by name of the database."""
 
     def __init__(self) -> None:
-        self.trees: dict[bytes, Tree] = {}
-        self.writes = 0
+        self.tables: dict[bytes, FakeLmdbTable] = {}
+        self.commits = 0
 
-    def copy(self) -> Contents:
-        twin = Contents()
-        twin.trees = {name: Tree(dict(tree.items)) for name, tree in self.trees.items()}
-        twin.writes = self.writes
-        return twin
+    def copy(self) -> LmdbFileContents:
+        clone = LmdbFileContents()
+        clone.tables = {
+            name: FakeLmdbTable(dict(table.items)) for name, table in self.tables.items()
+        }
+        clone.commits = self.commits
+        return clone
 
 
-class Lmdb:
+class FakeLmdbModule:
     """The module."""
 
     Error = lmdb.Error
@@ -69,61 +71,63 @@ class Lmdb:
     PanicError = lmdb.PanicError
     VersionMismatchError = lmdb.VersionMismatchError
 
-    def __init__(self, system: System) -> None:
+    def __init__(self, system: FakeSystem) -> None:
         self._system = system
 
-    def open(self, path: bytes, **options: Any) -> Environment:
+    def open(self, path: bytes, **options: Any) -> FakeLmdbEnvironment:
         """The file must be there; it is locked already."""
         name = os.fsdecode(path)
-        file = self._system.process.disk.need(name)
-        assert isinstance(file, File)
+        file = self._system.current_process.disk.require_node(name)
+        assert isinstance(file, FileNode)
         if file.database is None and options.get("readonly"):
             # The image stays as it is, so it is read from a copy.
-            contents, file = _decode(file), File(0)
+            contents, file = _load_database_image(file), FileNode(0)
             file.database = contents
         elif file.database is None:
             if file.size:
-                file.database = _decode(file)
+                file.database = _load_database_image(file)
             else:
-                file.database = Contents()
-            _resize(file)
-        lock = f"{name}-lock"
-        if options.get("lock", True) and not self._system.os.path.exists(lock):
-            self._system.Path(lock).touch()
-        return Environment(file, self._system)
+                file.database = LmdbFileContents()
+            _update_file_size(file)
+        lock_path = f"{name}-lock"
+        if options.get("lock", True) and not self._system.os.path.exists(lock_path):
+            self._system.Path(lock_path).touch()
+        return FakeLmdbEnvironment(file, self._system)
 
 
-class Environment:
-    def __init__(self, file: File, system: System) -> None:
+class FakeLmdbEnvironment:
+    def __init__(self, file: FileNode, system: FakeSystem) -> None:
         self.file = file
         self._system = system
         self._map_size = 1 << 30
 
     @property
-    def contents(self) -> Contents:
-        contents: Contents = self.file.database
+    def contents(self) -> LmdbFileContents:
+        contents: LmdbFileContents = self.file.database
         return contents
 
     def begin(
         self, db: bytes | None = None, write: bool = False, buffers: bool = False
-    ) -> Transaction:
+    ) -> FakeLmdbTransaction:
         """Even with ``buffers``, values are bytes, which support everything that buffers do."""
-        return Transaction(self, db, write)
+        return FakeLmdbTransaction(self, db, write)
 
-    def open_db(self, name: bytes, txn: Transaction | None = None, create: bool = True) -> bytes:
-        if not create and name not in self.contents.trees:
+    def open_db(
+        self, name: bytes, txn: FakeLmdbTransaction | None = None, create: bool = True
+    ) -> bytes:
+        if not create and name not in self.contents.tables:
             raise lmdb.NotFoundError(f"no database {name!r}")
-        tree = self.contents.trees.setdefault(name, Tree({}))
+        table = self.contents.tables.setdefault(name, FakeLmdbTable({}))
         if txn is not None:
-            txn.trees().setdefault(name, tree)
+            txn.tables().setdefault(name, table)
         return name
 
     def stat(self) -> dict[str, int]:
-        return {"psize": PAGE, **_stat(None)}
+        return {"psize": PAGE_BYTES, **_make_table_stats(None)}
 
     def info(self) -> dict[str, int]:
-        pages, writes = self.file.size // PAGE, self.contents.writes
-        return {"last_pgno": pages - 1, "last_txnid": writes, "map_size": self._map_size}
+        pages, commits = self.file.size // PAGE_BYTES, self.contents.commits
+        return {"last_pgno": pages - 1, "last_txnid": commits, "map_size": self._map_size}
 
     def set_mapsize(self, size: int) -> None:
         self._map_size = size
@@ -134,13 +138,13 @@ class Environment:
 
     def copyfd(self, fd: int, compact: bool = False) -> None:
         """The copy is a database file at once, as good as synced."""
-        target = self._system.file(fd)
+        target = self._system.get_file_node(fd)
         try:
-            self._system.process.disk.touched()
+            self._system.current_process.disk.trigger_pending_faults()
         except OSError as error:
             raise lmdb.DiskError(str(error)) from error
         target.database = self.contents.copy()
-        _resize(target)
+        _update_file_size(target)
 
     def sync(self, force: bool = False) -> None:
         """What is committed is on disk already."""
@@ -148,147 +152,149 @@ class Environment:
     def close(self) -> None:
         """Nothing is held."""
 
-    def __enter__(self) -> Environment:
+    def __enter__(self) -> FakeLmdbEnvironment:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def committed(self, trees: dict[bytes, Tree]) -> None:
+    def commit_tables(self, tables: dict[bytes, FakeLmdbTable]) -> None:
         """A write transaction is done."""
-        process = self._system.process
+        process = self._system.current_process
         try:
-            process.disk.touched()
+            process.disk.trigger_pending_faults()
         except OSError as error:
             raise lmdb.DiskError(str(error)) from error
-        process.disk.spent += process.sync_cost()
-        self.contents.trees.update(trees)
-        self.contents.writes += 1
-        _resize(self.file)
+        process.disk.io_seconds += process.sample_sync_duration()
+        self.contents.tables.update(tables)
+        self.contents.commits += 1
+        _update_file_size(self.file)
 
 
-class Transaction:
+class FakeLmdbTransaction:
     """``get`` is made for the one database that is read most."""
 
-    def __init__(self, environment: Environment, db: bytes | None, write: bool) -> None:
+    def __init__(self, environment: FakeLmdbEnvironment, db: bytes | None, write: bool) -> None:
         self._environment = environment
         self._write = write
-        self._trees = dict(environment.contents.trees)
-        self._changed: dict[bytes, Tree] = {}
+        self._tables = dict(environment.contents.tables)
+        self._changed: dict[bytes, FakeLmdbTable] = {}
         # Without a database, these are the names of all.
-        self._main = dict.fromkeys(self._trees, b"") if db is None else self._trees[db].items
-        self._number = environment.contents.writes
+        self._main = dict.fromkeys(self._tables, b"") if db is None else self._tables[db].items
+        self._base_txn_id = environment.contents.commits
 
-    def trees(self) -> dict[bytes, Tree]:
+    def tables(self) -> dict[bytes, FakeLmdbTable]:
         """All that it sees."""
-        return self._trees
+        return self._tables
 
     def get(
         self, key: bytes, default: bytes | None = None, db: bytes | None = None
     ) -> bytes | None:
-        items = self._main if db is None else self._trees[db].items
+        items = self._main if db is None else self._tables[db].items
         return items.get(key, default)
 
     def delete(self, key: bytes, db: bytes) -> bool:
-        return self._changing(db).pop(key, None) is not None
+        return self._copy_on_write(db).pop(key, None) is not None
 
     def put(self, key: bytes, value: bytes, db: bytes) -> bool:
-        self._changing(db)[key] = value
+        self._copy_on_write(db)[key] = value
         return True
 
-    def _changing(self, db: bytes) -> Items:
-        tree = self._changed.get(db)
-        if tree is None:
-            tree = self._changed[db] = self._trees[db] = Tree(dict(self._trees[db].items))
-        tree.forget_order()
-        return tree.items
+    def _copy_on_write(self, db: bytes) -> TableItems:
+        table = self._changed.get(db)
+        if table is None:
+            table = self._changed[db] = self._tables[db] = FakeLmdbTable(
+                dict(self._tables[db].items)
+            )
+        table.invalidate_sorted_keys()
+        return table.items
 
-    def cursor(self, db: bytes | None = None) -> Cursor:
-        return Cursor(self, db)
+    def cursor(self, db: bytes | None = None) -> FakeLmdbCursor:
+        return FakeLmdbCursor(self, db)
 
-    def tree(self, db: bytes | None) -> Tree:
+    def get_table(self, db: bytes | None) -> FakeLmdbTable:
         if db is None:
-            return Tree(dict.fromkeys(self._trees, b""))
-        return self._trees[db]
+            return FakeLmdbTable(dict.fromkeys(self._tables, b""))
+        return self._tables[db]
 
     def put_many(self, db: bytes, items: Iterable[tuple[bytes, bytes]]) -> int:
         pairs = dict(items)
         if pairs:
-            self._changing(db).update(pairs)
+            self._copy_on_write(db).update(pairs)
         return len(pairs)
 
     def stat(self, db: bytes | None = None) -> dict[str, int]:
-        return _stat(None if db is None else self._trees[db])
+        return _make_table_stats(None if db is None else self._tables[db])
 
     def commit(self) -> None:
         if self._changed:
-            self._environment.committed(self._changed)
+            self._environment.commit_tables(self._changed)
 
     def id(self) -> int:
         """The number of its own commit, or for a reader, of the last one that it sees."""
-        return self._number + self._write
+        return self._base_txn_id + self._write
 
     def abort(self) -> None:
         self._changed = {}
 
-    def __enter__(self) -> Transaction:
+    def __enter__(self) -> FakeLmdbTransaction:
         return self
 
-    def __exit__(self, kind: object, *_: object) -> None:
-        if self._write and kind is None:
+    def __exit__(self, exc_type: object, *_: object) -> None:
+        if self._write and exc_type is None:
             self.commit()
 
 
-class Cursor:
+class FakeLmdbCursor:
     """It stands at one of the keys, which must not change meanwhile."""
 
-    def __init__(self, transaction: Transaction, db: bytes | None) -> None:
+    def __init__(self, transaction: FakeLmdbTransaction, db: bytes | None) -> None:
         self._transaction = transaction
         self._db = db
-        self._place = 0
+        self._position = 0
 
-    def _order(self) -> list[bytes]:
-        return self._transaction.tree(self._db).order()
+    def _sorted_keys(self) -> list[bytes]:
+        return self._transaction.get_table(self._db).sorted_keys()
 
-    def _stand(self, place: int) -> bool:
+    def _seek(self, position: int) -> bool:
         """Go to a place; false if nothing is there."""
-        self._place = place
-        return 0 <= place < len(self._order())
+        self._position = position
+        return 0 <= position < len(self._sorted_keys())
 
     def set_range(self, key: bytes) -> bool:
-        return self._stand(bisect_left(self._order(), key))
+        return self._seek(bisect_left(self._sorted_keys(), key))
 
     def first(self) -> bool:
-        return self._stand(0)
+        return self._seek(0)
 
     def last(self) -> bool:
-        return self._stand(len(self._order()) - 1)
+        return self._seek(len(self._sorted_keys()) - 1)
 
     def next(self) -> bool:
         """At the end it stays where it is, as LMDB's does; `prev` at the beginning."""
-        return self._place + 1 < len(self._order()) and self._stand(self._place + 1)
+        return self._position + 1 < len(self._sorted_keys()) and self._seek(self._position + 1)
 
     def prev(self) -> bool:
-        return self._place > 0 and self._stand(self._place - 1)
+        return self._position > 0 and self._seek(self._position - 1)
 
     def key(self) -> bytes:
-        return self._order()[self._place]
+        return self._sorted_keys()[self._position]
 
     def item(self) -> tuple[bytes, bytes]:
         key = self.key()
-        return key, self._transaction.tree(self._db).items[key]
+        return key, self._transaction.get_table(self._db).items[key]
 
     def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
-        items = self._transaction.tree(self._db).items
-        return ((key, items[key]) for key in self._order()[self._place :])
+        items = self._transaction.get_table(self._db).items
+        return ((key, items[key]) for key in self._sorted_keys()[self._position :])
 
     def iternext(self, keys: bool = True, values: bool = True) -> Iterator[Any]:
         assert keys, "nobody asks for values alone"
-        return iter(self) if values else iter(self._order()[self._place :])
+        return iter(self) if values else iter(self._sorted_keys()[self._position :])
 
     def iterprev(self) -> Iterator[tuple[bytes, bytes]]:
-        items = self._transaction.tree(self._db).items
-        return ((key, items[key]) for key in reversed(self._order()[: self._place + 1]))
+        items = self._transaction.get_table(self._db).items
+        return ((key, items[key]) for key in reversed(self._sorted_keys()[: self._position + 1]))
 
     def putmulti(
         self, items: Iterable[tuple[bytes, bytes]], append: bool = False
@@ -297,29 +303,29 @@ class Cursor:
         count = self._transaction.put_many(self._db, items)
         return count, count
 
-    def __enter__(self) -> Cursor:
+    def __enter__(self) -> FakeLmdbCursor:
         return self
 
     def __exit__(self, *_: object) -> None:
         """Nothing is held."""
 
 
-def _stat(tree: Tree | None) -> dict[str, int]:
-    entries = 0 if tree is None else len(tree.items)
-    leaves = entries // _PER_PAGE + (entries > 0)
+def _make_table_stats(table: FakeLmdbTable | None) -> dict[str, int]:
+    entries = 0 if table is None else len(table.items)
+    leaves = entries // _ENTRIES_PER_PAGE + (entries > 0)
     return {"branch_pages": 0, "leaf_pages": leaves, "overflow_pages": 0, "entries": entries}
 
 
-def _resize(file: File) -> None:
+def _update_file_size(file: FileNode) -> None:
     """The size of a file that holds so much, on cache and platter alike."""
-    entries = sum(len(tree.items) for tree in file.database.trees.values())
-    file.resize((entries // _PER_PAGE + 8) * PAGE)
+    entries = sum(len(table.items) for table in file.database.trees.values())
+    file.resize((entries // _ENTRIES_PER_PAGE + 8) * PAGE_BYTES)
     file.sync()
 
 
-def _decode(file: File) -> Contents:
-    contents = Contents()
-    for name, items in content(file.read(0, file.size)).items():
-        contents.trees[name] = Tree(items)
-    contents.writes = 1
+def _load_database_image(file: FileNode) -> LmdbFileContents:
+    contents = LmdbFileContents()
+    for name, items in decode_image(file.read(0, file.size)).items():
+        contents.tables[name] = FakeLmdbTable(items)
+    contents.commits = 1
     return contents

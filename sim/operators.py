@@ -8,117 +8,129 @@ from kvorum.common import errors
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import MemberID
 from sim import words
-from sim.calls import Outcome
-from sim.clients import Caller
+from sim.calls import CallResult
+from sim.clients import RpcClient
 
 if TYPE_CHECKING:
-    from sim.cluster import Cluster
-    from sim.member import Member
+    from sim.cluster import SimCluster
+    from sim.member import SimMember
 
-LEAST: Final = 3
+MIN_MEMBERS: Final = 3
 """Members that stay. Of two, the one that removes itself may be gone before the other has heard
 that this is decided; and that one can then never lead, in any raft that changes one member at a
 time.
 """
-MOST: Final = 6
-PATIENCE: Final = 5.0
-_REFUSALS: Final = (errors.Unhealthy.message, errors.MemberNotEnoughStarted.message)
+MAX_MEMBERS: Final = 6
+REQUEST_TIMEOUT_SECONDS: Final = 5.0
+_NO_EFFECT_ERRORS: Final = (errors.Unhealthy.message, errors.MemberNotEnoughStarted.message)
 """Answers which say that nothing was changed, nor will be."""
 
 
-class Mover:
+class LeaderTransferClient:
     """Moves the leader now and then."""
 
-    def __init__(self, caller: Caller, interval: float) -> None:
+    def __init__(self, rpc: RpcClient, interval: float) -> None:
         self.stopped = False
-        self._caller = caller
+        self._rpc = rpc
         self._interval = interval
 
     def start(self) -> None:
-        self._caller.world.after(self._caller.random.expovariate(1 / self._interval), self._go)
+        self._rpc.scheduler.call_later(
+            self._rpc.random.expovariate(1 / self._interval), self._transfer_leadership
+        )
 
-    def _go(self) -> None:
+    def _transfer_leadership(self) -> None:
         if self.stopped:
             return
         self.start()
-        cluster: Cluster = self._caller.cluster
-        leader = cluster.leader()
-        others = [m for m in cluster.serving() if m is not leader and m.id is not None]
+        cluster: SimCluster = self._rpc.cluster
+        leader = cluster.find_leader()
+        others = [m for m in cluster.serving_members() if m is not leader and m.id is not None]
         if leader is None or leader.process is None or not others:
             return
-        target = self._caller.random.choice(others)
+        target = self._rpc.random.choice(others)
         cluster.trace(f"the lead is to move from {leader} to {target}")
         message = pb.MoveLeaderRequest(targetID=target.id or 0).SerializeToString()
         method = leader.methods[words.MOVE_LEADER]
-        cluster.clients.unary(leader.process, method, message, self._done, timeout=PATIENCE)
+        cluster.client_network.call_unary(
+            leader.process, method, message, self._on_response, timeout=REQUEST_TIMEOUT_SECONDS
+        )
 
-    def _done(self, outcome: Outcome) -> None:
+    def _on_response(self, outcome: CallResult) -> None:
         if outcome.code:
-            self._caller.cluster.trace(f"the lead was not moved: {outcome.error}")
+            self._rpc.cluster.trace(f"the lead was not moved: {outcome.error}")
 
 
-class Membership:
+class MembershipChangeClient:
     """Adds a learner and later promotes it, adds a voter, or removes a member: one at a time."""
 
-    def __init__(self, caller: Caller, interval: float) -> None:
+    def __init__(self, rpc: RpcClient, interval: float) -> None:
         self.stopped = False
-        self._caller = caller
-        self._cluster = caller.cluster
-        self._random = caller.random
+        self._rpc = rpc
+        self._cluster = rpc.cluster
+        self._random = rpc.random
         self._interval = interval
-        self._learner: Member | None = None
-        self._leaving: set[Member] = set()
+        self._learner: SimMember | None = None
+        self._leaving: set[SimMember] = set()
         """Removed, for all that is known, and perhaps still running."""
 
     def start(self) -> None:
-        self._caller.world.after(self._random.expovariate(1 / self._interval), self._go)
+        self._rpc.scheduler.call_later(
+            self._random.expovariate(1 / self._interval), self._make_random_change
+        )
 
-    def _go(self) -> None:
+    def _make_random_change(self) -> None:
         if self.stopped:
             return
         if self._learner is not None and self._random.random() < 0.8:
-            self._promote(self._learner)
-        elif len(self._cluster.members) < MOST and self._random.random() < 0.5:
-            self._add(learner=self._random.random() < 0.7)
+            self._promote_learner(self._learner)
+        elif len(self._cluster.members) < MAX_MEMBERS and self._random.random() < 0.5:
+            self._add_member(is_learner=self._random.random() < 0.7)
         else:
-            self._remove()
+            self._remove_member()
 
-    def _add(self, *, learner: bool) -> None:
+    def _add_member(self, *, is_learner: bool) -> None:
         if self._learner is not None:
-            learner = False
-        member = self._cluster.new_member()
-        self._cluster.trace(f"{member} is to be added{' as a learner' if learner else ''}")
-        request = pb.MemberAddRequest(peerURLs=[member.url], isLearner=learner)
+            is_learner = False
+        member = self._cluster.create_member()
+        self._cluster.trace(f"{member} is to be added{' as a learner' if is_learner else ''}")
+        request = pb.MemberAddRequest(peerURLs=[member.url], isLearner=is_learner)
 
-        def done(outcome: Outcome) -> None:
+        def on_done(outcome: CallResult) -> None:
             self.start()
-            if outcome.by_server and outcome.error in _REFUSALS:
+            if outcome.from_server and outcome.error in _NO_EFFECT_ERRORS:
                 self._cluster.trace(f"{member} was not added: {outcome.error}")
             elif outcome.code:
                 self._cluster.trace(f"{member} was perhaps not added: {outcome.error}")
-                self._cluster.orphans.append(member)
+                self._cluster.unconfirmed.append(member)
             else:
-                self._join(member, pb.MemberAddResponse.FromString(outcome.message), learner)
+                self._start_added_member(
+                    member, pb.MemberAddResponse.FromString(outcome.message), is_learner
+                )
 
-        if not self._caller.unary(words.MEMBER_ADD, request.SerializeToString(), done, PATIENCE):
+        if not self._rpc.call_unary(
+            words.MEMBER_ADD, request.SerializeToString(), on_done, REQUEST_TIMEOUT_SECONDS
+        ):
             self.start()
 
-    def _join(self, member: Member, added: pb.MemberAddResponse, learner: bool) -> None:
+    def _start_added_member(
+        self, member: SimMember, response: pb.MemberAddResponse, is_learner: bool
+    ) -> None:
         """As an operator would: with the list that the answer gave."""
         cluster = self._cluster
-        member.id = MemberID(added.member.ID)
+        member.id = MemberID(response.member.ID)
         cluster.members.append(member)
-        known = {m.url: m for m in [*cluster.members, *cluster.orphans, *cluster.gone]}
-        member.initial = [known[url] for each in added.members for url in each.peerURLs]
-        member.joins = True
+        by_url = {m.url: m for m in [*cluster.members, *cluster.unconfirmed, *cluster.removed]}
+        member.initial_cluster = [by_url[url] for peer in response.members for url in peer.peerURLs]
+        member.joins_existing = True
         member.start()
-        if learner:
+        if is_learner:
             self._learner = member
 
-    def _promote(self, member: Member) -> None:
+    def _promote_learner(self, member: SimMember) -> None:
         request = pb.MemberPromoteRequest(ID=member.id or 0).SerializeToString()
 
-        def done(outcome: Outcome) -> None:
+        def on_done(outcome: CallResult) -> None:
             self.start()
             if outcome.code:
                 self._cluster.trace(f"{member} was not promoted: {outcome.error}")
@@ -126,17 +138,19 @@ class Membership:
                 self._cluster.trace(f"{member} is promoted")
             if (
                 not outcome.code
-                or not outcome.by_server
+                or not outcome.from_server
                 or "only promote a learner member" in (outcome.error[-35:])
             ):
                 self._learner = None
 
-        if not self._caller.unary(words.MEMBER_PROMOTE, request, done, PATIENCE):
+        if not self._rpc.call_unary(
+            words.MEMBER_PROMOTE, request, on_done, REQUEST_TIMEOUT_SECONDS
+        ):
             self.start()
 
-    def _remove(self) -> None:
-        staying = [m for m in self._cluster.members if m not in self._leaving]
-        if len(staying) <= LEAST:
+    def _remove_member(self) -> None:
+        remaining = [m for m in self._cluster.members if m not in self._leaving]
+        if len(remaining) <= MIN_MEMBERS:
             self.start()
             return
         member = self._random.choice(self._cluster.members)
@@ -147,19 +161,19 @@ class Membership:
         self._cluster.trace(f"{member} is to be removed")
         request = pb.MemberRemoveRequest(ID=member.id).SerializeToString()
 
-        def done(outcome: Outcome) -> None:
+        def on_done(outcome: CallResult) -> None:
             self.start()
             if outcome.code:
                 self._cluster.trace(f"{member} was perhaps not removed: {outcome.error}")
-                if outcome.by_server and outcome.error in _REFUSALS:
+                if outcome.from_server and outcome.error in _NO_EFFECT_ERRORS:
                     self._leaving.discard(member)
                 return
             self._cluster.trace(f"{member} was removed")
             if self._learner is member:
                 self._learner = None
             delay = self._random.uniform(0, 4)  # it may stay for a while, and should end itself
-            self._caller.world.after(delay, self._cluster.retire, member)
+            self._rpc.scheduler.call_later(delay, self._cluster.decommission, member)
 
-        if not self._caller.unary(words.MEMBER_REMOVE, request, done, PATIENCE):
+        if not self._rpc.call_unary(words.MEMBER_REMOVE, request, on_done, REQUEST_TIMEOUT_SECONDS):
             self._leaving.discard(member)
             self.start()

@@ -5,120 +5,138 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from kvorum.commands.tools.utl.restore import write_log
+from kvorum.commands.tools.utl.restore import write_initial_wal
 from kvorum.common.pb import authpb
 from kvorum.common.types import MemberID
-from kvorum.member.backend import FILE_NAME, Bucket
+from kvorum.member.backend import DB_FILE_NAME, Bucket
 from kvorum.member.backend.bulk import write_database
-from kvorum.member.backend.foreign import foreign_view
-from kvorum.member.bootstrap.initial import parse_initial
+from kvorum.member.backend.foreign import open_readonly_view
+from kvorum.member.bootstrap.initial import build_initial_cluster
 from kvorum.member.membership import ClusterMember, changes
-from kvorum.member.snap.convert import write_bolt
+from kvorum.member.snap.convert import export_view_to_bolt
 
 if TYPE_CHECKING:
-    from sim.cluster import Cluster
-    from sim.member import Member
+    from sim.cluster import SimCluster
+    from sim.member import SimMember
 
-STEP_SECONDS: Final = 15.0
+STEP_TIMEOUT_SECONDS: Final = 15.0
 """How long each step of a setup may take."""
-_SNAP: Final = "/data/member/snap"
+_SNAP_DIR: Final = "/data/member/snap"
 
 
-def set_up(cluster: Cluster) -> None:
+def set_up_cluster(cluster: SimCluster) -> None:
     """Start a cluster as the plan says, and let time pass until it has all its members."""
-    plan = cluster.plan
-    scenario = plan.damage
-    origin = "new" if scenario is None else scenario.origin
+    scenario = cluster.scenario
+    corruption = scenario.corruption
+    origin = "new" if corruption is None else corruption.origin
     if origin == "restored":
-        cluster.begin(plan.members, before_start=lambda member: _restore(cluster, member))
+        cluster.bootstrap(
+            scenario.members, before_start=lambda member: _restore_from_backup(cluster, member)
+        )
     else:
-        cluster.begin({"joined": 1, "forced": 3}.get(origin, plan.members))
-    if scenario is None:
+        cluster.bootstrap({"joined": 1, "forced": 3}.get(origin, scenario.members))
+    if corruption is None:
         return
     # Each lost proposal would cost a request timeout, and there is no bound on how many are lost.
-    weather = cluster.network.weather
-    loss, weather.loss = weather.loss, 0.0
+    conditions = cluster.network.conditions
+    loss_rate, conditions.loss_rate = conditions.loss_rate, 0.0
     _wait_until_serving(cluster)
     if origin == "forced":
         _force_new_cluster(cluster)
     elif origin == "taken over":
-        _take_over(cluster)
-    while len(cluster.members) < plan.members:
-        _join(cluster, is_learner=False)
-    if scenario.role == "learner":
-        _join(cluster, is_learner=True)
-    weather.loss = loss
+        _restart_from_etcd_data_dirs(cluster)
+    while len(cluster.members) < scenario.members:
+        _add_and_start_member(cluster, is_learner=False)
+    if corruption.role == "learner":
+        _add_and_start_member(cluster, is_learner=True)
+    conditions.loss_rate = loss_rate
 
 
-def _wait(cluster: Cluster, until: Callable[[], bool]) -> None:
-    world = cluster.world
-    world.run_until(world.now + STEP_SECONDS, lambda: until() or bool(world.failures))
-    assert until() or world.failures, "a step of the setup did not finish"
+def _wait_until(cluster: SimCluster, condition: Callable[[], bool]) -> None:
+    scheduler = cluster.scheduler
+    scheduler.run_until(
+        scheduler.now + STEP_TIMEOUT_SECONDS, lambda: condition() or bool(scheduler.failures)
+    )
+    assert condition() or scheduler.failures, "a step of the setup did not finish"
 
 
-def _wait_until_serving(cluster: Cluster) -> None:
+def _wait_until_serving(cluster: SimCluster) -> None:
     def is_serving() -> bool:
-        return len(cluster.serving()) == len(cluster.members) and cluster.leader() is not None
+        return (
+            len(cluster.serving_members()) == len(cluster.members)
+            and cluster.find_leader() is not None
+        )
 
-    _wait(cluster, is_serving)
+    _wait_until(cluster, is_serving)
 
 
-def _restore(cluster: Cluster, member: Member) -> None:
+def _restore_from_backup(cluster: SimCluster, member: SimMember) -> None:
     """Do what ``snapshot restore`` does, for a snapshot or an archive. The backup has a role, which
     no entry of the log creates."""
-    config = member.config()
-    initial = parse_initial(config.initial_cluster, config.name, config.initial_cluster_token)
-    first = initial.first_members()
-    meta = [(b"consistent_index", len(first).to_bytes(8, "big")), (b"term", (1).to_bytes(8, "big"))]
+    config = member.build_config()
+    initial = build_initial_cluster(
+        config.initial_cluster, config.name, config.initial_cluster_token
+    )
+    initial_members = initial.initial_members()
+    meta = [
+        (b"consistent_index", len(initial_members).to_bytes(8, "big")),
+        (b"term", (1).to_bytes(8, "big")),
+    ]
     buckets = [
         (Bucket.META, meta),
-        (Bucket.MEMBERS, [(b"%x" % one.id, one.to_json()) for one in first]),
+        (Bucket.MEMBERS, [(b"%x" % peer.id, peer.to_json()) for peer in initial_members]),
         (Bucket.AUTH_ROLES, [(b"backup", authpb.Role(name=b"backup").SerializeToString())]),
     ]
-    with member.tool() as path:
-        path(_SNAP).mkdir(parents=True)
-        write_database(path(_SNAP, FILE_NAME), buckets)
-        write_log(path("/data/member/wal"), path(_SNAP), initial, first)
+    with member.run_as_offline_tool() as path:
+        path(_SNAP_DIR).mkdir(parents=True)
+        write_database(path(_SNAP_DIR, DB_FILE_NAME), buckets)
+        write_initial_wal(path("/data/member/wal"), path(_SNAP_DIR), initial, initial_members)
     for node in member.disk.walk(member.disk.root):
         node.sync()
 
 
-def _take_over(cluster: Cluster) -> None:
+def _restart_from_etcd_data_dirs(cluster: SimCluster) -> None:
     """Leave each directory as etcd would: with a bbolt file, and without a manifest."""
     for member in cluster.members:
-        cluster.crash(member, power_cut=False, down_for=0.1)
-        with member.tool() as path:
-            with foreign_view(path(_SNAP, FILE_NAME), lock=False) as view:
-                write_bolt(view, path(_SNAP, "db"))
-            for name in (f"{_SNAP}/{FILE_NAME}", f"{_SNAP}/index.mdb", "/data/member/manifest"):
+        cluster.crash_and_restart(member, power_cut=False, downtime=0.1)
+        with member.run_as_offline_tool() as path:
+            with open_readonly_view(path(_SNAP_DIR, DB_FILE_NAME), lock=False) as view:
+                export_view_to_bolt(view, path(_SNAP_DIR, "db"))
+            for name in (
+                f"{_SNAP_DIR}/{DB_FILE_NAME}",
+                f"{_SNAP_DIR}/index.mdb",
+                "/data/member/manifest",
+            ):
                 path(name).unlink(missing_ok=True)
         for node in member.disk.walk(member.disk.root):
             node.sync()
         _wait_until_serving(cluster)
 
 
-def _force_new_cluster(cluster: Cluster) -> None:
+def _force_new_cluster(cluster: SimCluster) -> None:
     """Lose all members but the leader, once it has nothing left to replicate. The flag stays in its
     settings, as operators often leave it."""
-    cluster.world.run_until(cluster.world.now + 1.0)
-    survivor = cluster.leader()
+    cluster.scheduler.run_until(cluster.scheduler.now + 1.0)
+    survivor = cluster.find_leader()
     assert survivor is not None
-    for member in [one for one in cluster.members if one is not survivor]:
-        cluster.retire(member)
+    for member in [peer for peer in cluster.members if peer is not survivor]:
+        cluster.decommission(member)
     survivor.settings["force_new_cluster"] = True
-    cluster.crash(survivor, power_cut=False, down_for=0.1)
+    cluster.crash_and_restart(survivor, power_cut=False, downtime=0.1)
     _wait_until_serving(cluster)
 
 
-def _join(cluster: Cluster, *, is_learner: bool) -> None:
-    member = cluster.new_member()
-    change = changes.adding(
+def _add_and_start_member(cluster: SimCluster, *, is_learner: bool) -> None:
+    member = cluster.create_member()
+    change = changes.make_add_change(
         ClusterMember(MemberID(member.number), (member.url,), is_learner=is_learner)
     )
-    while member.url not in cluster.urls():
-        cluster.propose(change)
-        cluster.world.run_until(cluster.world.now + 0.5, lambda: member.url in cluster.urls())
+    while member.url not in cluster.member_peer_urls():
+        cluster.propose_conf_change(change)
+        cluster.scheduler.run_until(
+            cluster.scheduler.now + 0.5, lambda: member.url in cluster.member_peer_urls()
+        )
     cluster.members.append(member)
-    member.joins = True
+    member.joins_existing = True
     cluster.restart(member)
     _wait_until_serving(cluster)

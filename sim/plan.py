@@ -9,22 +9,22 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from random import Random
 
-from sim.network import Weather
+from sim.network import NetworkConditions
 
-DURATION = 6.0
+RUN_SECONDS = 6.0
 """Seconds with clients and faults. What is found is found soon, so many short runs find more than
 few long ones."""
-LONG = 20.0
-"""Of one run in `SELDOM`, for what takes its time."""
-SELDOM = 25
+LONG_RUN_SECONDS = 20.0
+"""Of one run in `LONG_RUN_ONE_IN`, for what takes its time."""
+LONG_RUN_ONE_IN = 25
 
 
 @dataclass(slots=True)
-class Faults:
+class FaultIntervals:
     """Mean seconds between two faults of a kind; 0: there are none."""
 
     kill: float = 0.0
-    power: float = 0.0
+    power_loss: float = 0.0
     blackout: float = 0.0
     """Of all members at once."""
     pause: float = 0.0
@@ -32,39 +32,39 @@ class Faults:
     slow_link: float = 0.0
     slow_disk: float = 0.0
     disk_error: float = 0.0
-    client_cut: float = 0.0
-    usurp: float = 0.0
+    client_disconnect: float = 0.0
+    leader_isolation: float = 0.0
     """Another member is made leader while the old one goes on writing its log."""
-    ambush: float = 0.0
+    crash_after_send: float = 0.0
     """Right after a message of some kind was sent."""
-    transfer: float = 0.0
+    leader_transfer: float = 0.0
     membership: float = 0.0
     forgery: float = 0.0
     """A message that no member has sent."""
-    door: float = 0.0
+    dial_fault: float = 0.0
     """Some members cannot begin a connection to some others, who can."""
-    damage: float = 0.0
+    corruption: float = 0.0
     """A disk changes or loses what is on it."""
-    foreign: float = 0.0
+    etcd_proposal: float = 0.0
     """An entry of a kind that only members of etcd's log."""
 
 
-ORIGINS = ("new", "joined", "restored", "forced", "taken over", "purged")
+CLUSTER_ORIGINS = ("new", "joined", "restored", "forced", "taken over", "purged")
 """How the directories came to be. In ``joined``, the first member founds the cluster alone, as with
 ``kvorum up``. A restore from an archive writes the same files as one from a snapshot."""
-DATABASE_DAMAGE = (
+DATABASE_CORRUPTION = (
     *("record", "record", "record", "record", "flipped row", "flipped table", "older page"),
-    *(f"{what} database" for what in ("missing", "empty", "older")),
-    *(f"{what} index" for what in ("missing", "empty", "older")),
-    *(f"{what} {file}" for what in ("missing", "flipped") for file in (".snap", "manifest")),
+    *(f"{action} database" for action in ("missing", "empty", "older")),
+    *(f"{action} index" for action in ("missing", "empty", "older")),
+    *(f"{action} {file}" for action in ("missing", "flipped") for file in (".snap", "manifest")),
 )
-LOG_DAMAGE = ("flipped log", "missing log")
-SILENT_DAMAGE = ("truncated log", "older directory", "older directory")
+LOG_CORRUPTION = ("flipped log", "missing log")
+SILENT_CORRUPTION = ("truncated log", "older directory", "older directory")
 """These can only be detected by a member that remembers what was lost."""
 
 
 @dataclass(slots=True)
-class DamageScenario:
+class CorruptionScenario:
     """The circumstances in which a disk is damaged: see `sim.damage`."""
 
     origin: str
@@ -75,23 +75,23 @@ class DamageScenario:
 
 
 @dataclass(slots=True)
-class Plan:
+class Scenario:
     seed: int
     members: int = 3
-    duration: float = DURATION
+    duration: float = RUN_SECONDS
     clients: int = 8
-    think: float = 0.05
+    think_time: float = 0.05
     """Seconds between two requests of a client, on average."""
-    window: int = 1
+    max_in_flight: int = 1
     """Requests that a client has under way at the most."""
     keys: int = 8
     watchers: int = 3
     lease_clients: int = 2
-    compaction: float = 4.0
+    compaction_interval: float = 4.0
     """Mean seconds between compactions; 0: none."""
-    weather: Weather = field(default_factory=Weather)
-    faults: Faults = field(default_factory=Faults)
-    damage: DamageScenario | None = None
+    network: NetworkConditions = field(default_factory=NetworkConditions)
+    faults: FaultIntervals = field(default_factory=FaultIntervals)
+    corruption: CorruptionScenario | None = None
     slow_disks: int = 0
     """Members whose disks are no good from the start to the end of the run."""
     sync_ms: int = 0
@@ -106,7 +106,7 @@ class Plan:
     election_ms: int = 1000
     pre_vote: bool = True
 
-    def settings(self) -> dict[str, object]:
+    def member_settings(self) -> dict[str, object]:
         """Of each member."""
         return {
             "snapshot_count": self.snapshot_count,
@@ -116,119 +116,135 @@ class Plan:
             "pre_vote": self.pre_vote,
             "max_snapshots": 3,
             "max_wals": 3,
-            "self_check_interval": 86400.0 if self.damage is None else 3.0,
+            "self_check_interval": 86400.0 if self.corruption is None else 3.0,
         }
 
 
-def draw(seed: int) -> Plan:
+def generate_scenario(seed: int) -> Scenario:
     """The plan of a seed."""
     random = Random(f"plan {seed}")
-    plan = Plan(seed, duration=DURATION if random.randrange(SELDOM) else LONG)
-    plan.members = random.choices([1, 3, 5], [1, 14, 5])[0]
-    plan.clients = random.randint(3, 12)
-    plan.think = random.choice([0.02, 0.05, 0.1]) * plan.clients / 8
-    plan.window = random.choice([1, 4, 12])
-    plan.keys = random.choice([2, 6, 12])
-    plan.watchers = random.randint(1, 5)
-    plan.lease_clients = random.choice([0, 2, 8])
-    plan.compaction = random.choice([0.0, 1.0, 3.0])
-    plan.weather = _weather(random)
-    plan.faults = _faults(random)
-    if plan.faults.membership and random.random() < 0.5:
+    scenario = Scenario(
+        seed, duration=RUN_SECONDS if random.randrange(LONG_RUN_ONE_IN) else LONG_RUN_SECONDS
+    )
+    scenario.members = random.choices([1, 3, 5], [1, 14, 5])[0]
+    scenario.clients = random.randint(3, 12)
+    scenario.think_time = random.choice([0.02, 0.05, 0.1]) * scenario.clients / 8
+    scenario.max_in_flight = random.choice([1, 4, 12])
+    scenario.keys = random.choice([2, 6, 12])
+    scenario.watchers = random.randint(1, 5)
+    scenario.lease_clients = random.choice([0, 2, 8])
+    scenario.compaction_interval = random.choice([0.0, 1.0, 3.0])
+    scenario.network = _generate_network_conditions(random)
+    scenario.faults = _generate_fault_intervals(random)
+    if scenario.faults.membership and random.random() < 0.5:
         # Changes are refused while members are ill, so some runs let them be well.
-        plan.faults.kill = plan.faults.power = plan.faults.blackout = 0.0
-        plan.faults.pause = plan.faults.ambush = 0.0
-    strangers = Random(f"strangers {seed}")  # apart, so that the rest of a plan stays as it was
-    if strangers.random() < 0.2:
-        plan.faults.forgery = strangers.choice([0.3, 1.0])
-    if strangers.random() < 0.2:
-        plan.faults.foreign = strangers.choice([0.3, 1.0])
-    disks = Random(f"disks {seed}")  # apart, too
-    if disks.random() < 0.3:
-        plan.sync_ms = disks.choice([1, 5, 20, 300, 300])
-        plan.disks_stall = disks.random() < 0.2
+        scenario.faults.kill = scenario.faults.power_loss = scenario.faults.blackout = 0.0
+        scenario.faults.pause = scenario.faults.crash_after_send = 0.0
+    forgery_rng = Random(f"strangers {seed}")  # apart, so that the rest of a plan stays as it was
+    if forgery_rng.random() < 0.2:
+        scenario.faults.forgery = forgery_rng.choice([0.3, 1.0])
+    if forgery_rng.random() < 0.2:
+        scenario.faults.etcd_proposal = forgery_rng.choice([0.3, 1.0])
+    disk_rng = Random(f"disks {seed}")  # apart, too
+    if disk_rng.random() < 0.3:
+        scenario.sync_ms = disk_rng.choice([1, 5, 20, 300, 300])
+        scenario.disks_stall = disk_rng.random() < 0.2
         # With 300 ms everywhere an election would take longer than who waits for it has patience.
-        few = plan.sync_ms == 300 or plan.disks_stall
-        plan.slow_disks = 1 if few else disks.choice([1, plan.members])
-        if disks.random() < 0.6:
-            plan.faults = Faults()  # who is started again has nothing left that waits for its disk
-    decay = Random(f"decay {seed}")
-    if decay.random() < 0.25:
-        plan.damage = _damage(decay)
-        if plan.damage.kinds == ["record"]:
-            plan.keys = 60  # few keys are overwritten before their records reach the database
-        plan.members = 1 if plan.damage.role == "single" else max(plan.members, 3)
+        is_very_slow = scenario.sync_ms == 300 or scenario.disks_stall
+        scenario.slow_disks = 1 if is_very_slow else disk_rng.choice([1, scenario.members])
+        if disk_rng.random() < 0.6:
+            scenario.faults = (
+                FaultIntervals()
+            )  # who is started again has nothing left that waits for its disk
+    corruption_rng = Random(f"decay {seed}")
+    if corruption_rng.random() < 0.25:
+        scenario.corruption = _generate_corruption_scenario(corruption_rng)
+        if scenario.corruption.kinds == ["record"]:
+            scenario.keys = 60  # few keys are overwritten before their records reach the database
+        scenario.members = 1 if scenario.corruption.role == "single" else max(scenario.members, 3)
         # Other faults could keep the members that remember a lost log from saying so.
-        is_silent = not set(SILENT_DAMAGE).isdisjoint(plan.damage.kinds)
-        partition = 0.0 if is_silent else decay.choice([0.0, 0.0, 1.0])
-        plan.faults = Faults(damage=decay.choice([0.3, 1.0]), partition=partition)
-    doors = Random(f"doors {seed}")
-    if doors.random() < 0.3 and plan.damage is None:
-        plan.faults.door = doors.choice([1.0, 2.0])
-    plan.clock_offset = random.choice([0.0, 0.5, 100.0])
-    plan.clock_drift = random.choice([0.0, 0.001, 0.05])
-    plan.snapshot_count = random.choice([20, 50, 500])
-    plan.catchup_entries = random.choice([5, 20, 200])
-    plan.pre_vote = random.random() < 0.8
+        is_silent = not set(SILENT_CORRUPTION).isdisjoint(scenario.corruption.kinds)
+        partition = 0.0 if is_silent else corruption_rng.choice([0.0, 0.0, 1.0])
+        scenario.faults = FaultIntervals(
+            corruption=corruption_rng.choice([0.3, 1.0]), partition=partition
+        )
+    firewall_rng = Random(f"doors {seed}")
+    if firewall_rng.random() < 0.3 and scenario.corruption is None:
+        scenario.faults.dial_fault = firewall_rng.choice([1.0, 2.0])
+    scenario.clock_offset = random.choice([0.0, 0.5, 100.0])
+    scenario.clock_drift = random.choice([0.0, 0.001, 0.05])
+    scenario.snapshot_count = random.choice([20, 50, 500])
+    scenario.catchup_entries = random.choice([5, 20, 200])
+    scenario.pre_vote = random.random() < 0.8
     # Mostly so short that there are many elections; not where a vote takes longer to get to disk.
-    slow = plan.sync_ms > 20 or plan.disks_stall
-    quick = [(50, 500)] if slow else [(50, 250), (50, 250), (50, 500)]
-    plan.heartbeat_ms, plan.election_ms = random.choice([*quick, (100, 1000)])
-    return plan
+    has_slow_disk = scenario.sync_ms > 20 or scenario.disks_stall
+    short_timeouts = [(50, 500)] if has_slow_disk else [(50, 250), (50, 250), (50, 500)]
+    scenario.heartbeat_ms, scenario.election_ms = random.choice([*short_timeouts, (100, 1000)])
+    return scenario
 
 
-def _damage(random: Random) -> DamageScenario:
+def _generate_corruption_scenario(random: Random) -> CorruptionScenario:
     role = random.choice(["leader", "leader", "follower", "learner", "single"])
     others = random.choice(
         ["healthy", "one down", "frozen", "damaged", "damaged, one down", "etcd"]
     )
     interruption = random.choice(["none", "victim", "helper"])
-    groups = [DATABASE_DAMAGE, DATABASE_DAMAGE, ("record",), LOG_DAMAGE, SILENT_DAMAGE]
+    groups = [
+        DATABASE_CORRUPTION,
+        DATABASE_CORRUPTION,
+        ("record",),
+        LOG_CORRUPTION,
+        SILENT_CORRUPTION,
+    ]
     kinds = random.choice(groups)
     if role == "single":
         others, interruption = "healthy", random.choice(["none", "victim"])
         kinds = random.choice(groups[:-1])
-    elif kinds is SILENT_DAMAGE:
+    elif kinds is SILENT_CORRUPTION:
         role = random.choice([role, "leader", "leader"])  # a leader has the most to forget
         # Only a member that has missed the lost entries may be down, so that a witness remains.
         others = "healthy" if others in ("healthy", "frozen", "etcd") else "the lagging one down"
         interruption = random.choice(["none", "victim"])
     elif others == "damaged, one down":
         kinds = ("record",)  # no running member has a whole database that is intact
-    return DamageScenario(
-        random.choice(ORIGINS), role, random.sample(kinds, min(3, len(kinds))), others, interruption
+    return CorruptionScenario(
+        random.choice(CLUSTER_ORIGINS),
+        role,
+        random.sample(kinds, min(3, len(kinds))),
+        others,
+        interruption,
     )
 
 
-def _weather(random: Random) -> Weather:
-    return Weather(
+def _generate_network_conditions(random: Random) -> NetworkConditions:
+    return NetworkConditions(
         delay=random.choice([0.0002, 0.001, 0.005]),
         jitter=random.choice([0.0005, 0.002, 0.01]),
-        loss=random.choice([0.0, 0.0, 0.01, 0.05]),
-        repeats=random.choice([0.0, 0.0, 0.02]),
+        loss_rate=random.choice([0.0, 0.0, 0.01, 0.05]),
+        duplicate_rate=random.choice([0.0, 0.0, 0.02]),
         in_order=random.random() < 0.6,
-        holds=random.random() < 0.5,
+        retransmits=random.random() < 0.5,
     )
 
 
-def _faults(random: Random) -> Faults:
+def _generate_fault_intervals(random: Random) -> FaultIntervals:
     """Some kinds, more or less often."""
 
-    def sometimes(chance: float, *means: float) -> float:
-        return random.choice(means) if random.random() < chance else 0.0
+    def pick_interval(probability: float, *means: float) -> float:
+        return random.choice(means) if random.random() < probability else 0.0
 
-    return Faults(
-        kill=sometimes(0.5, 1.2, 3.0),
-        power=sometimes(0.5, 1.2, 3.0),
-        blackout=sometimes(0.25, 3.0, 6.0),
-        pause=sometimes(0.4, 1.2, 3.0),
-        partition=sometimes(0.6, 1.2, 3.0),
-        slow_link=sometimes(0.3, 2.0),
-        slow_disk=sometimes(0.3, 2.0),
-        disk_error=sometimes(0.3, 1.5),
-        client_cut=sometimes(0.3, 2.0),
-        usurp=sometimes(0.5, 1.0, 2.0),
-        ambush=sometimes(0.5, 0.7, 2.0),
-        transfer=sometimes(0.4, 1.2, 3.0),
-        membership=sometimes(0.4, 0.3, 1.0),
+    return FaultIntervals(
+        kill=pick_interval(0.5, 1.2, 3.0),
+        power_loss=pick_interval(0.5, 1.2, 3.0),
+        blackout=pick_interval(0.25, 3.0, 6.0),
+        pause=pick_interval(0.4, 1.2, 3.0),
+        partition=pick_interval(0.6, 1.2, 3.0),
+        slow_link=pick_interval(0.3, 2.0),
+        slow_disk=pick_interval(0.3, 2.0),
+        disk_error=pick_interval(0.3, 1.5),
+        client_disconnect=pick_interval(0.3, 2.0),
+        leader_isolation=pick_interval(0.5, 1.0, 2.0),
+        crash_after_send=pick_interval(0.5, 0.7, 2.0),
+        leader_transfer=pick_interval(0.4, 1.2, 3.0),
+        membership=pick_interval(0.4, 0.3, 1.0),
     )

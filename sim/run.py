@@ -15,47 +15,54 @@ from functools import partial
 from typing import Any, Final, Protocol
 from zlib import crc32
 
-from kvorum.common.log import shared
+from kvorum.common.log import get_log_core
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.mvcc.integrity import check_store, damaged_records
-from kvorum.member.server.snapshots.snapshotter import SnapshotTaker
+from kvorum.member.mvcc.integrity import check_store_integrity, iter_corrupt_revisions
+from kvorum.member.server.snapshots.snapshotter import RaftSnapshotManager
 from kvorum.testing.watch_guarantees import Watch
 from sim import verdicts, words
-from sim.calls import Outcome
-from sim.clients import RETRY, TIMEOUT, Caller, Compactor, KVClient, Records
-from sim.cluster import Cluster
-from sim.damage import Damage, roles_known_to
-from sim.disk import PowerCut
-from sim.doors import Door
-from sim.leases import LeaseClient, judge
-from sim.limits import TooLong, computing
-from sim.member import Member
-from sim.nemesis import Nemesis
-from sim.operators import Membership, Mover
-from sim.origins import set_up
-from sim.plan import Plan, draw
-from sim.process import Process
-from sim.substitute import simulated
-from sim.watchers import Watcher
-from sim.world import World, with_loop, without_loop
+from sim.calls import CallResult
+from sim.clients import (
+    REQUEST_TIMEOUT_SECONDS,
+    RETRY_INTERVAL_SECONDS,
+    CompactionClient,
+    KVWorkloadClient,
+    OperationHistory,
+    RpcClient,
+)
+from sim.cluster import SimCluster
+from sim.damage import CorruptionInjector, get_learner_flags
+from sim.disk import PowerLossInterrupt
+from sim.doors import DialFault
+from sim.leases import LeaseClient, check_no_early_lease_expiry
+from sim.limits import CpuLimitExceeded, limit_cpu_time
+from sim.member import SimMember
+from sim.nemesis import FaultInjector
+from sim.operators import LeaderTransferClient, MembershipChangeClient
+from sim.origins import set_up_cluster
+from sim.plan import Scenario, generate_scenario
+from sim.process import SimProcess
+from sim.substitute import install_fakes
+from sim.watchers import WatchClient
+from sim.world import EventScheduler, enter_process_context, exit_process_context
 
-HEALING: Final = 30.0
+RECOVERY_TIMEOUT_SECONDS: Final = 30.0
 """Seconds within which a healed cluster has to serve at every member, and agree."""
-LAG: Final = 10.0
+MAX_APPLY_LAG_SECONDS: Final = 10.0
 """Seconds within which every member applies what another one has applied, however slow its disk."""
-MOST_COMPUTING: Final = 300.0
+MAX_CPU_SECONDS: Final = 300.0
 """Seconds of it for a run; they take one to three."""
-LOOK_INTERVAL: Final = 0.005
-SILENT: Final = 6
+POLL_INTERVAL_SECONDS: Final = 0.005
+SILENT_LOG_LEVEL: Final = 6
 
 
 @dataclass(slots=True)
-class Report:
+class RunReport:
     """What came of a seed."""
 
     seed: int
-    wrong: list[str] = field(default_factory=list)
-    lines: list[str] = field(default_factory=list)
+    violations: list[str] = field(default_factory=list)
+    trace_lines: list[str] = field(default_factory=list)
     events: int = 0
     operations: int = 0
     unknown: int = 0
@@ -65,36 +72,40 @@ class Report:
 
     @property
     def ok(self) -> bool:
-        return not self.wrong
+        return not self.violations
 
 
-def run(
+def run_seed(
     seed: int,
     *,
-    plan: Plan | None = None,
-    listen: Callable[[str], None] | None = None,
-    prepare: Callable[[Run], None] | None = None,
-) -> Report:
-    """Run a seed. ``listen`` gets each line of the trace, ``prepare`` the run before it begins."""
-    began = time.process_time()
-    world = World(seed)
-    plan = plan or draw(seed)
-    with _quiet(), _uncollected(), simulated(world, checks_index=bool(plan.damage)) as system:
-        cluster = Cluster(world, system, plan)
-        if listen is not None:
-            cluster.listen = listen
-        this = Run(cluster)
+    scenario: Scenario | None = None,
+    on_trace: Callable[[str], None] | None = None,
+    prepare: Callable[[Simulation], None] | None = None,
+) -> RunReport:
+    """Run a seed. ``on_trace`` gets each line of the trace, ``prepare`` the run before it begins."""
+    started_at = time.process_time()
+    scheduler = EventScheduler(seed)
+    scenario = scenario or generate_scenario(seed)
+    with (
+        _silence_logs(),
+        _disable_gc(),
+        install_fakes(scheduler, checks_index=bool(scenario.corruption)) as system,
+    ):
+        cluster = SimCluster(scheduler, system, scenario)
+        if on_trace is not None:
+            cluster.on_trace = on_trace
+        simulation = Simulation(cluster)
         if prepare is not None:
-            prepare(this)
-        report = this.report()
-    del world, system, cluster, this
-    with _unraisable():
+            prepare(simulation)
+        report = simulation.run()
+    del scheduler, system, cluster, simulation
+    with _suppress_unraisable_errors():
         gc.collect()
-    report.seconds = time.process_time() - began
+    report.seconds = time.process_time() - started_at
     return report
 
 
-class Actor(Protocol):
+class WorkloadActor(Protocol):
     """Somebody who does things until stopped."""
 
     stopped: bool
@@ -102,266 +113,318 @@ class Actor(Protocol):
     def start(self) -> None: ...
 
 
-class Run:
+class Simulation:
     """A cluster with its clients and its troubles."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: SimCluster) -> None:
         self.cluster = cluster
-        self.world = cluster.world
-        self.plan = cluster.plan
-        self.records = Records()
-        self._complaints = cluster.ledger.wrong
+        self.scheduler = cluster.scheduler
+        self.scenario = cluster.scenario
+        self.history = OperationHistory()
+        self._invariant_violations = cluster.invariants.violations
         values = map(b"v%d".__mod__, itertools.count(1))
-        plan = self.plan
+        scenario = self.scenario
         self.clients = [
-            KVClient(self._caller(f"c{n}"), plan, lambda: next(values)) for n in range(plan.clients)
+            KVWorkloadClient(self._make_rpc_client(f"c{n}"), scenario, lambda: next(values))
+            for n in range(scenario.clients)
         ]
-        self.watchers = [self._watcher(n) for n in range(plan.watchers)]
-        self.leases = [LeaseClient(self._caller(f"l{n}"), n) for n in range(plan.lease_clients)]
-        self.compactor = Compactor(self._caller("compactor"), plan.compaction)
-        self.mover = Mover(self._caller("mover"), plan.faults.transfer)
-        self.operator = Membership(self._caller("operator"), plan.faults.membership)
-        self.nemesis = Nemesis(cluster, plan)
-        self.damage = Damage(cluster, plan.damage, plan.faults.damage) if plan.damage else None
-
-    def _caller(self, name: str) -> Caller:
-        return Caller(self.cluster, self.records, name, self.world.fork(name))
-
-    def _watcher(self, number: int) -> Watcher:
-        caller = self._caller(f"w{number}")
-        if number == 0:
-            return Watcher(caller, b"\0", b"\0", prev=False)
-        key, end = caller.random.choice([(b"k00", b""), (b"k", b"l"), (b"lease", b"leasf")])
-        return Watcher(caller, key, end, prev=caller.random.random() < 0.5)
-
-    @property
-    def wrong(self) -> list[str]:
-        return self.cluster.ledger.wrong + self.world.failures
-
-    def _is_wrong(self) -> bool:
-        """Asked after every event."""
-        return bool(self.world.failures or self._complaints)
-
-    def report(self) -> Report:
-        """Do all of it."""
-        try:
-            with computing(MOST_COMPUTING):
-                for step in (self._live, self._heal, self._judge):
-                    if not self.wrong:
-                        step()
-        except (Exception, TooLong, PowerCut):
-            self._complain(f"the simulation itself failed:\n{traceback.format_exc()}")
-        records = self.records
-        return Report(
-            self.plan.seed,
-            list(self.wrong),
-            self.cluster.lines,
-            self.world.events,
-            len(records.operations),
-            records.unknown,
-            records.revision,
-            fingerprint=crc32("\n".join(self.cluster.lines).encode(), self.world.events),
+        self.watchers = [self._make_watch_client(n) for n in range(scenario.watchers)]
+        self.lease_clients = [
+            LeaseClient(self._make_rpc_client(f"l{n}"), n) for n in range(scenario.lease_clients)
+        ]
+        self.compactor = CompactionClient(
+            self._make_rpc_client("compactor"), scenario.compaction_interval
+        )
+        self.leader_mover = LeaderTransferClient(
+            self._make_rpc_client("mover"), scenario.faults.leader_transfer
+        )
+        self.membership_client = MembershipChangeClient(
+            self._make_rpc_client("operator"), scenario.faults.membership
+        )
+        self.fault_injector = FaultInjector(cluster, scenario)
+        self.corruption_injector = (
+            CorruptionInjector(cluster, scenario.corruption, scenario.faults.corruption)
+            if scenario.corruption
+            else None
         )
 
-    def _live(self) -> None:
+    def _make_rpc_client(self, name: str) -> RpcClient:
+        return RpcClient(self.cluster, self.history, name, self.scheduler.derive_random(name))
+
+    def _make_watch_client(self, number: int) -> WatchClient:
+        rpc = self._make_rpc_client(f"w{number}")
+        if number == 0:
+            return WatchClient(rpc, b"\0", b"\0", prev=False)
+        key, end = rpc.random.choice([(b"k00", b""), (b"k", b"l"), (b"lease", b"leasf")])
+        return WatchClient(rpc, key, end, prev=rpc.random.random() < 0.5)
+
+    @property
+    def violations(self) -> list[str]:
+        return self.cluster.invariants.violations + self.scheduler.failures
+
+    def _has_violations(self) -> bool:
+        """Asked after every event."""
+        return bool(self.scheduler.failures or self._invariant_violations)
+
+    def run(self) -> RunReport:
+        """Do all of it."""
+        try:
+            with limit_cpu_time(MAX_CPU_SECONDS):
+                for step in (
+                    self._run_workload_with_faults,
+                    self._heal_and_await_recovery,
+                    self._run_final_checks,
+                ):
+                    if not self.violations:
+                        step()
+        except (Exception, CpuLimitExceeded, PowerLossInterrupt):
+            self._report_first_violation(f"the simulation itself failed:\n{traceback.format_exc()}")
+        history = self.history
+        return RunReport(
+            self.scenario.seed,
+            list(self.violations),
+            self.cluster.trace_lines,
+            self.scheduler.event_count,
+            len(history.operations),
+            history.unknown,
+            history.revision,
+            fingerprint=crc32(
+                "\n".join(self.cluster.trace_lines).encode(), self.scheduler.event_count
+            ),
+        )
+
+    def _run_workload_with_faults(self) -> None:
         """Clients and faults."""
-        plan, world = self.plan, self.world
-        set_up(self.cluster)
-        world.run_until(15.0, lambda: bool(self.cluster.serving()) or self._is_wrong())
-        actors: list[Actor] = [*self.clients, *self.watchers, *self.leases]
+        scenario, scheduler = self.scenario, self.scheduler
+        set_up_cluster(self.cluster)
+        scheduler.run_until(
+            15.0, lambda: bool(self.cluster.serving_members()) or self._has_violations()
+        )
+        actors: list[WorkloadActor] = [*self.clients, *self.watchers, *self.lease_clients]
         for actor in actors:
             actor.start()
-        if plan.compaction:
+        if scenario.compaction_interval:
             self.compactor.start()
-        if plan.faults.transfer:
-            self.mover.start()
-        if plan.faults.membership and plan.members > 1:
-            self.operator.start()
-        self.nemesis.start()
-        if self.damage is not None and not self.wrong:
-            self.damage.start()
-        if plan.damage is not None and plan.damage.origin == "purged":
+        if scenario.faults.leader_transfer:
+            self.leader_mover.start()
+        if scenario.faults.membership and scenario.members > 1:
+            self.membership_client.start()
+        self.fault_injector.start()
+        if self.corruption_injector is not None and not self.violations:
+            self.corruption_injector.start()
+        if scenario.corruption is not None and scenario.corruption.origin == "purged":
             self._purge_logs()
-        world.run_until(world.now + plan.duration, self._is_wrong)
+        scheduler.run_until(scheduler.now + scenario.duration, self._has_violations)
 
     def _purge_logs(self) -> None:
         """Keep only the newest segment, and much more often than members do by themselves."""
-        for member in self.cluster.serving():
+        for member in self.cluster.serving_members():
             assert member.server is not None
-            self.world.after(0.0, _purge, member.server.upkeep.snapshots, process=member.process)
+            self.scheduler.call_later(
+                0.0,
+                _purge_old_snapshots_and_wals,
+                member.server.maintenance.snapshots,
+                process=member.process,
+            )
         # Each purge syncs, so a slow disk would never catch up.
-        if not self.nemesis.stopped:
-            self.world.after(0.5, self._purge_logs)
+        if not self.fault_injector.stopped:
+            self.scheduler.call_later(0.5, self._purge_logs)
 
     # The end
 
-    def _has_refused(self) -> bool:
+    def _has_unrecoverable_data_loss(self) -> bool:
         """Whether a single member has lost data that no other member can replace. It must not
         serve, so the run can only be judged up to here."""
         members = self.cluster.members
         return len(members) == 1 and (
-            bool(members[0].refusal) or self._has_lost_records(members[0])
+            bool(members[0].repair_error) or self._has_lost_records(members[0])
         )
 
-    def _has_lost_records(self, member: Member) -> bool:
+    def _has_lost_records(self, member: SimMember) -> bool:
         return (
-            member.serves
+            member.is_serving
             and member.server is not None
-            and bool(member.server.state.records.damaged)
+            and bool(member.server.state.record_repairer.corrupt_revisions)
         )
 
-    def _heal(self) -> None:
+    def _heal_and_await_recovery(self) -> None:
         """No more faults: all members are started, everybody hears everybody."""
-        self.nemesis.stopped = self.operator.stopped = self.mover.stopped = True
+        self.fault_injector.stopped = self.membership_client.stopped = self.leader_mover.stopped = (
+            True
+        )
         self.compactor.stopped = True
-        if self.damage is not None:
-            self.damage.stopped = True
+        if self.corruption_injector is not None:
+            self.corruption_injector.stopped = True
         cluster = self.cluster
         cluster.trace("healing")
         cluster.network.heal()
-        cluster.network.weather.loss = cluster.network.weather.repeats = 0.0
-        cluster.clients.cut_off.clear()
+        cluster.network.conditions.loss_rate = cluster.network.conditions.duplicate_rate = 0.0
+        cluster.client_network.unreachable.clear()
         for member in cluster.members:
             member.disk.slowness = 1.0
             member.disk.fail_after(None)
             if member.alive and member.process is not None:
                 member.process.resume()
             cluster.restart(member)
-        self._wait(lambda: self._has_refused() or (self._is_healed() and self._is_repaired()))
-        if self._has_refused():
+        self._wait_until(
+            lambda: (
+                self._has_unrecoverable_data_loss() or (self._is_healed() and self._is_repaired())
+            )
+        )
+        if self._has_unrecoverable_data_loss():
             self._finish_requests()
             return
         if not self._is_healed() or not self._is_repaired():
-            self._complain(f"no recovery {HEALING} s after all has healed: {self._where()}")
-        self._check_lag()
-        self._shut_one_in()
-        served = self._serves_everybody()
-        self._wait(served)
-        if not served():
-            self._complain(f"not everybody takes a write within {HEALING} s: {self._where()}")
-        actors: list[Actor] = [*self.clients, *self.leases]
+            self._report_first_violation(
+                f"no recovery {RECOVERY_TIMEOUT_SECONDS} s after all has healed: {self._describe_cluster_state()}"
+            )
+        self._check_apply_lag()
+        self._block_follower_dialing()
+        all_succeeded = self._start_write_probes()
+        self._wait_until(all_succeeded)
+        if not all_succeeded():
+            self._report_first_violation(
+                f"not everybody takes a write within {RECOVERY_TIMEOUT_SECONDS} s: {self._describe_cluster_state()}"
+            )
+        actors: list[WorkloadActor] = [*self.clients, *self.lease_clients]
         for actor in actors:
             actor.stopped = True
         for watcher in self.watchers:
-            watcher.settle()
-        self._wait(self._is_calm)
-        if not self._is_calm():
-            self._complain(f"no calm {HEALING} s after the last request: {self._where()}")
+            watcher.start_progress_polling()
+        self._wait_until(self._is_quiescent)
+        if not self._is_quiescent():
+            self._report_first_violation(
+                f"no calm {RECOVERY_TIMEOUT_SECONDS} s after the last request: {self._describe_cluster_state()}"
+            )
 
     def _finish_requests(self) -> None:
         """A request is only recorded when it ends, but may have taken effect before that."""
         for client in self.clients:
             client.stopped = True
-        self._wait(lambda: not any(client.busy for client in self.clients))
+        self._wait_until(lambda: not any(client.in_flight for client in self.clients))
 
-    def _check_lag(self) -> None:
+    def _check_apply_lag(self) -> None:
         """Nobody is far behind, though the clients go on."""
-        newest = max(self._applied())
-        self._wait(lambda: min(self._applied()) >= newest, LAG)
-        if min(self._applied()) < newest:
-            self._complain(f"a member is more than {LAG} s behind: {self._where()}")
+        newest = max(self._get_applied_indexes())
+        self._wait_until(lambda: min(self._get_applied_indexes()) >= newest, MAX_APPLY_LAG_SECONDS)
+        if min(self._get_applied_indexes()) < newest:
+            self._report_first_violation(
+                f"a member is more than {MAX_APPLY_LAG_SECONDS} s behind: {self._describe_cluster_state()}"
+            )
 
-    def _applied(self) -> list[int]:
-        self._retire_removed()
+    def _get_applied_indexes(self) -> list[int]:
+        self._decommission_removed_members()
         servers = [member.server for member in self.cluster.members]
         return [0 if server is None else server.consensus.applier.index for server in servers]
 
-    def _shut_one_in(self) -> None:
+    def _block_follower_dialing(self) -> None:
         """A follower can dial nobody any more, for good: it has to serve all the same."""
-        cluster, leader = self.cluster, self.cluster.leader()
-        followers = [m.id for m in cluster.serving() if m is not leader and m.id is not None]
-        if not self.plan.faults.door or not followers:
+        cluster, leader = self.cluster, self.cluster.find_leader()
+        followers = [
+            m.id for m in cluster.serving_members() if m is not leader and m.id is not None
+        ]
+        if not self.scenario.faults.dial_fault or not followers:
             return
-        one = followers[0]
-        others = [m.id for m in cluster.members if m.id not in (one, None)]
-        cluster.trace(f"{cluster.by_id(one)} can dial nobody any more")
-        cluster.network.doors.set([(one, other) for other in others if other], Door.REFUSES)
+        follower = followers[0]
+        others = [m.id for m in cluster.members if m.id not in (follower, None)]
+        cluster.trace(f"{cluster.find_member(follower)} can dial nobody any more")
+        cluster.network.firewall.set_fault(
+            [(follower, other) for other in others if other], DialFault.REFUSED
+        )
 
-    def _serves_everybody(self) -> Callable[[], bool]:
+    def _start_write_probes(self) -> Callable[[], bool]:
         """Has each member propose something that changes nothing, until it is done."""
-        clients, waiting = self.cluster.clients, set(self.cluster.serving())
+        clients, waiting = self.cluster.client_network, set(self.cluster.serving_members())
         message = pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE, alarm=pb.NOSPACE)
 
-        def ask(member: Member) -> None:
+        def send_probe(member: SimMember) -> None:
             if member not in self.cluster.members:
                 waiting.discard(member)
-            elif member.process is None or not member.serves:
-                self.world.after(RETRY, ask, member)
+            elif member.process is None or not member.is_serving:
+                self.scheduler.call_later(RETRY_INTERVAL_SECONDS, send_probe, member)
             else:
                 method, data = member.methods[words.ALARM], message.SerializeToString()
-                clients.unary(member.process, method, data, partial(done, member), timeout=TIMEOUT)
+                clients.call_unary(
+                    member.process,
+                    method,
+                    data,
+                    partial(on_done, member),
+                    timeout=REQUEST_TIMEOUT_SECONDS,
+                )
 
-        def done(member: Member, outcome: Outcome) -> None:
+        def on_done(member: SimMember, outcome: CallResult) -> None:
             if outcome.code:
-                self.world.after(RETRY, ask, member)
+                self.scheduler.call_later(RETRY_INTERVAL_SECONDS, send_probe, member)
             else:
                 waiting.discard(member)
 
-        for member in sorted(waiting, key=lambda each: each.number):
-            ask(member)
+        for member in sorted(waiting, key=lambda member: member.number):
+            send_probe(member)
 
-        def served() -> bool:
-            self._retire_removed()  # one whose removal was decided meanwhile need not answer
+        def all_succeeded() -> bool:
+            self._decommission_removed_members()  # one whose removal was decided meanwhile need not answer
             return not waiting
 
-        return served
+        return all_succeeded
 
-    def _wait(self, until: Callable[[], bool], seconds: float = HEALING) -> None:
+    def _wait_until(
+        self, condition: Callable[[], bool], timeout: float = RECOVERY_TIMEOUT_SECONDS
+    ) -> None:
         """Let time pass until something holds, or for as long as that may take. It is not asked
         after every event, since it looks at all members."""
-        world, asked = self.world, 0.0
+        scheduler, last_polled_at = self.scheduler, 0.0
 
-        def stop() -> bool:
-            nonlocal asked
-            if world.now < asked + LOOK_INTERVAL:
-                return self._is_wrong()
-            asked = world.now
-            return until() or self._is_wrong()
+        def should_stop() -> bool:
+            nonlocal last_polled_at
+            if scheduler.now < last_polled_at + POLL_INTERVAL_SECONDS:
+                return self._has_violations()
+            last_polled_at = scheduler.now
+            return condition() or self._has_violations()
 
-        world.run_until(world.now + seconds, stop)
+        scheduler.run_until(scheduler.now + timeout, should_stop)
 
     def _is_healed(self) -> bool:
         """There is a leader, every member serves, and nobody is left over from a change."""
         cluster = self.cluster
-        self._retire_removed()
-        self._adopt_orphans()
-        leader = cluster.leader()
+        self._decommission_removed_members()
+        self._start_unconfirmed_members()
+        leader = cluster.find_leader()
         if leader is None or leader.server is None:
             return False
         members = leader.server.state.cluster.members
-        return len(cluster.serving()) == len(members) == len(cluster.members)
+        return len(cluster.serving_members()) == len(members) == len(cluster.members)
 
     def _is_repaired(self) -> bool:
         """Whether scrubs have found all damage that no client has read."""
         for member in self.cluster.members:
-            if member.is_damaged:
+            if member.may_be_corrupt:
                 assert member.server is not None
                 backend = member.server.state.backend
-                if member.server.failure.done() or any(damaged_records(backend)):
+                if member.server.failure.done() or any(iter_corrupt_revisions(backend)):
                     return False
         return True
 
-    def _retire_removed(self) -> None:
+    def _decommission_removed_members(self) -> None:
         for member in list(self.cluster.members):
-            if member.id is not None and self.cluster.ledger.is_removed(member):
-                self.cluster.retire(member)
+            if member.id is not None and self.cluster.invariants.is_removed(member):
+                self.cluster.decommission(member)
 
-    def _adopt_orphans(self) -> None:
+    def _start_unconfirmed_members(self) -> None:
         """Start those of whom their operator does not know whether they were added, if they were:
         there may be no leader without them."""
-        urls = self.cluster.urls()
-        for orphan in [each for each in self.cluster.orphans if each.url in urls]:
-            self.cluster.orphans.remove(orphan)
-            self.cluster.members.append(orphan)
-            orphan.joins = True
-            self.cluster.restart(orphan)
+        urls = self.cluster.member_peer_urls()
+        for member in [member for member in self.cluster.unconfirmed if member.url in urls]:
+            self.cluster.unconfirmed.remove(member)
+            self.cluster.members.append(member)
+            member.joins_existing = True
+            self.cluster.restart(member)
 
-    def _is_calm(self) -> bool:
+    def _is_quiescent(self) -> bool:
         """Everything is applied everywhere, committed to the backend, and told to who watches."""
-        self._retire_removed()  # whose removal took longer than healing
+        self._decommission_removed_members()  # whose removal took longer than healing
         servers = [m.server for m in self.cluster.members if m.server is not None]
-        late = len(servers) < len(self.cluster.members)  # added so late that it still starts
-        if late or any(client.busy for client in self.clients):
+        is_starting = len(servers) < len(self.cluster.members)  # added so late that it still starts
+        if is_starting or any(client.in_flight for client in self.clients):
             return False
         first = servers[0]
         for server in servers:
@@ -370,81 +433,91 @@ class Run:
                 or server.state.lessor._leases
             ):
                 return False
-            if server.state.backend.pending_ops or server.upkeep.compactions.running:
+            if server.state.backend.pending_ops or server.maintenance.compactions.is_running:
                 return False
         return all(
-            self._has_told(watcher.current, first.state.store.rev) for watcher in self.watchers
+            self._has_watch_caught_up(watcher.current_watch, first.state.store.rev)
+            for watcher in self.watchers
         )
 
-    def _has_told(self, watch: Watch, revision: int) -> bool:
-        return bool(watch.responses) and (watch.reached() >= revision or watch.start > revision)
+    def _has_watch_caught_up(self, watch: Watch, revision: int) -> bool:
+        return bool(watch.responses) and (
+            watch.get_last_revision() >= revision or watch.start > revision
+        )
 
-    def _where(self) -> str:
-        texts = []
+    def _describe_cluster_state(self) -> str:
+        parts = []
         for member in self.cluster.members:
             server = member.server
             if server is None:
-                texts.append(f"{member} has not started")
+                parts.append(f"{member} has not started")
                 continue
             raft = server.consensus.raft._node.raft
-            texts.append(
+            parts.append(
                 f"{member} {raft.state.label} term {raft.term}"
                 f" applied {server.consensus.applier.index}"
                 f" commit {raft.log.committed} last {raft.log.last_index()}"
-                f" serves {member.serves} leases {len(server.state.lessor._leases)}"
+                f" serves {member.is_serving} leases {len(server.state.lessor._leases)}"
                 f" pending {server.state.backend.pending_ops}"
-                f" compacting {server.upkeep.compactions.running}"
+                f" compacting {server.maintenance.compactions.is_running}"
             )
-        texts += [
-            f"watch {w.current.name} of {w.current.start} has {w.current.reached()}"
+        parts += [
+            f"watch {w.current_watch.name} of {w.current_watch.start} has {w.current_watch.get_last_revision()}"
             for w in self.watchers
         ]
-        busy = sum(client.busy > 0 for client in self.clients)
-        return "; ".join(texts) + f"; {busy} clients wait"
+        busy = sum(client.in_flight > 0 for client in self.clients)
+        return "; ".join(parts) + f"; {busy} clients wait"
 
-    def _complain(self, text: str) -> None:
-        if not self.wrong:
-            self.cluster.ledger.complain(text)
+    def _report_first_violation(self, text: str) -> None:
+        if not self.violations:
+            self.cluster.invariants.report_violation(text)
 
-    def _check_store(self, member: Member) -> None:
+    def _check_store_integrity(self, member: SimMember) -> None:
         """Check that a member's index matches its records."""
         assert member.process is not None
         assert member.server is not None
-        with_loop(member.process, self.world)
+        enter_process_context(member.process, self.scheduler)
         try:
-            for _ in check_store(member.server.state.store):
+            for _ in check_store_integrity(member.server.state.store):
                 pass
         finally:
-            without_loop(self.world)
+            exit_process_context(self.scheduler)
 
-    def _judge(self) -> None:
+    def _run_final_checks(self) -> None:
         """Every property that is one of the whole run."""
-        cluster, book = self.cluster, self.cluster.ledger.book
+        cluster, history = self.cluster, self.cluster.invariants.history
         members = cluster.members
         watches = [watch for watcher in self.watchers for watch in watcher.watches]
-        holds = [hold for client in self.leases for hold in client.holds]
-        happened = verdicts.what_happened(book.records)
-        if self._has_refused():
-            for finding in verdicts.linearizability(self.records.operations, watches, happened):
-                cluster.ledger.complain(finding)
+        leases = [lease for client in self.lease_clients for lease in client.leases]
+        events = verdicts.reconstruct_events(history.records)
+        if self._has_unrecoverable_data_loss():
+            for violation in verdicts.check_linearizability(
+                self.history.operations, watches, events
+            ):
+                cluster.invariants.report_violation(violation)
             return
         for member in members:
-            self._check_store(member)
-        if self.damage is not None and (roles := roles_known_to(members[0])) != self.damage.roles:
-            cluster.ledger.complain(f"the roles were {self.damage.roles}, and are now {roles}")
-        findings = [
-            *verdicts.has_all(members, self.records.acknowledged),
-            *verdicts.equal_states(members),
-            *judge(holds, book.revoked, self.plan.clock_drift),
-            *verdicts.watch_violations(watches, happened, members),
-            *verdicts.linearizability(self.records.operations, watches, happened),
+            self._check_store_integrity(member)
+        if (
+            self.corruption_injector is not None
+            and (roles := get_learner_flags(members[0])) != self.corruption_injector.roles
+        ):
+            cluster.invariants.report_violation(
+                f"the roles were {self.corruption_injector.roles}, and are now {roles}"
+            )
+        violations = [
+            *verdicts.check_acked_writes_survive(members, self.history.acked_revision),
+            *verdicts.check_member_states_equal(members),
+            *check_no_early_lease_expiry(leases, history.revoked, self.scenario.clock_drift),
+            *verdicts.check_watch_guarantees(watches, events, members),
+            *verdicts.check_linearizability(self.history.operations, watches, events),
         ]
-        for finding in findings:
-            cluster.ledger.complain(finding)
+        for violation in violations:
+            cluster.invariants.report_violation(violation)
 
 
 @contextmanager
-def _uncollected() -> Iterator[None]:
+def _disable_gc() -> Iterator[None]:
     """Without a search for cycles meanwhile: it takes a sixth of the time, for a few megabytes."""
     was_enabled = gc.isenabled()
     gc.disable()
@@ -456,10 +529,10 @@ def _uncollected() -> Iterator[None]:
 
 
 @contextmanager
-def _quiet() -> Iterator[None]:
+def _silence_logs() -> Iterator[None]:
     """The members' logs go nowhere."""
-    log = shared()
-    level, log.level = log.level, SILENT
+    log = get_log_core()
+    level, log.level = log.level, SILENT_LOG_LEVEL
     try:
         yield
     finally:
@@ -467,7 +540,7 @@ def _quiet() -> Iterator[None]:
 
 
 @contextmanager
-def _unraisable() -> Iterator[None]:
+def _suppress_unraisable_errors() -> Iterator[None]:
     """What ended in the middle is cleared away now, and complains of that."""
     hook: Any = sys.unraisablehook
     sys.unraisablehook = lambda _: None
@@ -479,8 +552,8 @@ def _unraisable() -> Iterator[None]:
         sys.unraisablehook = hook
 
 
-__all__ = ["Process", "Report", "Run", "run"]
+__all__ = ["RunReport", "SimProcess", "Simulation", "run_seed"]
 
 
-def _purge(snapshots: SnapshotTaker) -> None:
-    snapshots.purge(1, 1, on_more=lambda: _purge(snapshots))
+def _purge_old_snapshots_and_wals(snapshots: RaftSnapshotManager) -> None:
+    snapshots.purge_old_files(1, 1, on_more=lambda: _purge_old_snapshots_and_wals(snapshots))

@@ -14,143 +14,161 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.common.errors import Code, EtcdError
 from kvorum.member.ipc.connection import ProcessConnection
-from kvorum.member.ipc.observed import Observed, read_report
+from kvorum.member.ipc.observed import ActivityReport, decode_activity_report
 from kvorum.member.server.server import Server
-from kvorum.sidecar.files import MemberFiles
+from kvorum.sidecar.files import MemberDatabaseReader
 
 if TYPE_CHECKING:
     from random import Random
 
-    from sim.process import Process
+    from sim.process import SimProcess
 
-LATENCY: Final = 0.001
+MEAN_LATENCY_SECONDS: Final = 0.001
 """Seconds that a message takes on average."""
-ALL: Final = (b"\0", b"\0")
+ALL_KEYS: Final = (b"\0", b"\0")
 
 
-class Line:
+class SimIpcTransport:
     """One direction of the connection. What is written arrives in order."""
 
-    def __init__(self, process: Process, random: Random) -> None:
-        self.other: Line
-        self.end: ProcessConnection
+    def __init__(self, process: SimProcess, random: Random) -> None:
+        self.peer: SimIpcTransport
+        self.connection: ProcessConnection
         self.paused_until = 0.0
         self._process = process
         self._random = random
-        self._waiting: deque[bytes] = deque()
-        self._last = 0.0
+        self._in_flight: deque[bytes] = deque()
+        self._last_arrival = 0.0
 
     def write(self, data: bytes) -> None:
-        self._waiting.append(data)
-        now = self._process.world.now
-        delay = self._random.expovariate(1 / LATENCY)
-        self._last = max(self._last, self.paused_until, now + delay)
-        self._process.world.after(self._last - now, self._arrive, process=self._process)
+        self._in_flight.append(data)
+        now = self._process.scheduler.now
+        delay = self._random.expovariate(1 / MEAN_LATENCY_SECONDS)
+        self._last_arrival = max(self._last_arrival, self.paused_until, now + delay)
+        self._process.scheduler.call_later(
+            self._last_arrival - now, self._deliver_next, process=self._process
+        )
 
-    def _arrive(self) -> None:
+    def _deliver_next(self) -> None:
         # Times are rounded, so messages for the same moment may swap their places.
-        self.other.end.data_received(self._waiting.popleft())
+        self.peer.connection.data_received(self._in_flight.popleft())
 
     def get_write_buffer_size(self) -> int:
-        return sum(map(len, self._waiting))
+        return sum(map(len, self._in_flight))
 
     def close(self) -> None:
-        self._process.world.soon(self.other.end.connection_lost, None, process=self._process)
+        self._process.scheduler.call_soon(
+            self.peer.connection.connection_lost, None, process=self._process
+        )
 
 
-class SimSidecar:
-    """Starts sidecars of one server, as `Sidecar.launch`. Whatever is wrong is a failure of the
+class SimSidecarLauncher:
+    """Starts sidecars of one server, as `SidecarSupervisor.launch`. Whatever is wrong is a failure of the
     member's loop."""
 
-    def __init__(self, server: Server, process: Process, random: Random) -> None:
+    def __init__(self, server: Server, process: SimProcess, random: Random) -> None:
         self._server = server
         self._process = process
         self._random = random
 
-    async def __call__(self, connection: ProcessConnection) -> Running:
-        near, far = (Line(self._process, self._random) for _ in range(2))
-        near.other, far.other, near.end = far, near, connection
-        running = Running(self._server, self._process, self._random, (near, far))
-        far.end = running.connection
-        connection.connection_made(near)  # type: ignore[arg-type] # it has what is used of one
-        running.connection.connection_made(far)  # type: ignore[arg-type]
-        return running
+    async def __call__(self, connection: ProcessConnection) -> SimSidecarProcess:
+        server_side, sidecar_side = (SimIpcTransport(self._process, self._random) for _ in range(2))
+        server_side.peer, sidecar_side.peer, server_side.connection = (
+            sidecar_side,
+            server_side,
+            connection,
+        )
+        sidecar = SimSidecarProcess(
+            self._server, self._process, self._random, (server_side, sidecar_side)
+        )
+        sidecar_side.connection = sidecar.connection
+        connection.connection_made(server_side)  # type: ignore[arg-type] # it has what is used of one
+        sidecar.connection.connection_made(sidecar_side)  # type: ignore[arg-type]
+        return sidecar
 
 
-class Running:
+class SimSidecarProcess:
     """One life of a sidecar."""
 
     def __init__(
-        self, server: Server, process: Process, random: Random, lines: tuple[Line, Line]
+        self,
+        server: Server,
+        process: SimProcess,
+        random: Random,
+        transports: tuple[SimIpcTransport, SimIpcTransport],
     ) -> None:
         self._server = server
         self._process = process
         self._random = random
-        self._lines = lines
+        self._transports = transports
         self._ended = asyncio.Event()
-        self._newest: Observed | None = None
-        self.files: MemberFiles
+        self._last_report: ActivityReport | None = None
+        self.files: MemberDatabaseReader
         handlers: dict[str, Any] = {
             "begin": lambda *_: None,
-            "observed": self.observe,
+            "observed": self.check_report,
             "open files": lambda: self.files.open(),
             "compacting": lambda revision: None,
         }
         self.connection = ProcessConnection(process.loop, handlers, self._ended.set)
-        self.files = MemberFiles(server.state.backend.path.parent, self.connection)
-        self._task = process.loop.create_task(self._live())
+        self.files = MemberDatabaseReader(server.state.backend.path.parent, self.connection)
+        self._task = process.loop.create_task(self._run_checks_with_faults())
 
     def kill(self) -> None:
         self.connection.close()
 
-    async def ended(self) -> str:
+    async def wait_for_exit(self) -> str:
         await self._ended.wait()
         self._task.cancel()
         return "killed"
 
-    def observe(self, data: bytes) -> None:
+    def check_report(self, data: bytes) -> None:
         """Reports come in order, and each revision has one writer."""
-        report = read_report(marshal.loads(data))
-        before, self._newest = self._newest, report
-        if before is not None and report.number == before.number + 1:
-            newest = before.revision
+        report = decode_activity_report(marshal.loads(data))
+        previous, self._last_report = self._last_report, report
+        if previous is not None and report.sequence == previous.sequence + 1:
+            newest = previous.revision
             for writes in report.writes:
-                if writes.first <= newest:
-                    self._complain(f"revision {writes.first} is reported again after {newest}")
-                newest = writes.first + len(writes.numbers) // 2 - 1
+                if writes.first_revision <= newest:
+                    self._report_failure(
+                        f"revision {writes.first_revision} is reported again after {newest}"
+                    )
+                newest = writes.first_revision + len(writes.writer_indexes) // 2 - 1
             if newest > report.revision:
-                self._complain(f"{newest} is reported as written, and {report.revision} the newest")
-        elif before is not None and report.number <= before.number:
-            self._complain(f"report {report.number} comes after {before.number}")
-        self.connection.tell("heard", report.number)
+                self._report_failure(
+                    f"{newest} is reported as written, and {report.revision} the newest"
+                )
+        elif previous is not None and report.sequence <= previous.sequence:
+            self._report_failure(f"report {report.sequence} comes after {previous.sequence}")
+        self.connection.notify("heard", report.sequence)
 
-    def _complain(self, what: str) -> None:
-        self._process.loop.report(f"the sidecar: {what}")
+    def _report_failure(self, message: str) -> None:
+        self._process.loop.report_failure(f"the sidecar: {message}")
 
-    async def _live(self) -> None:
+    async def _run_checks_with_faults(self) -> None:
         while True:
             await asyncio.sleep(self._random.expovariate(4))
-            fate = self._random.random()
-            if fate < 0.02:
+            roll = self._random.random()
+            if roll < 0.02:
                 self.connection.close()
                 return
-            if fate < 0.06:
-                until = self._process.world.now + self._random.uniform(0.1, 3)
-                for line in self._lines:
-                    line.paused_until = until
+            if roll < 0.06:
+                until = self._process.scheduler.now + self._random.uniform(0.1, 3)
+                for transport in self._transports:
+                    transport.paused_until = until
             try:
-                self._compare(await self.files.refresh())
+                self._compare_with_server(await self.files.refresh())
             except EtcdError as error:
                 # The server may be stopping.
                 if error.code == Code.INTERNAL:
-                    self._complain(error.message)
+                    self._report_failure(error.message)
 
-    def _compare(self, replica: Any) -> None:
+    def _compare_with_server(self, file_store: Any) -> None:
         """The files have the same keys as the server's memory, as of some moments ago."""
-        store, revision = self._server.state.store, int(replica.rev)
+        store, revision = self._server.state.store, int(file_store.rev)
         if not store.compact_rev <= revision <= store.rev:
             return  # a compaction came first, or another database
-        theirs = replica.range_kvs(*ALL, rev=revision)
-        ours = store.range_kvs(*ALL, rev=revision)
-        if theirs.kvs != ours.kvs or len(replica.index) != ours.count:
-            self._complain(f"other keys at revision {revision}")
+        actual = file_store.range_kvs(*ALL_KEYS, rev=revision)
+        expected = store.range_kvs(*ALL_KEYS, rev=revision)
+        if actual.kvs != expected.kvs or len(file_store.index) != expected.count:
+            self._report_failure(f"other keys at revision {revision}")

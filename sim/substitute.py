@@ -38,21 +38,21 @@ from kvorum.member.wal import encoder, log
 from kvorum.member.wal.log import WAL
 from sim import http as sim_http
 from sim import image as sim_image
-from sim.mdb import Lmdb
-from sim.process import Blocking, Process
-from sim.system import System
-from sim.world import World
+from sim.mdb import FakeLmdbModule
+from sim.process import SimProcess, SimWorkerThread
+from sim.system import FakeSystem
+from sim.world import EventScheduler
 
-SEGMENT_SIZE: Final = 16 * 1024
+WAL_SEGMENT_BYTES: Final = 16 * 1024
 """Of the log: small enough that every run cuts and purges segments."""
 
-MAX_UNCOMMITTED: Final = 30_000
+MAX_UNCOMMITTED_BYTES: Final = 30_000
 """Uncommitted bytes from which on nothing is applied: so that slow databases are met."""
-MANY: Final = 2
+KEYS_PER_STEP: Final = 2
 """Keys per step, so that runs include long reads and prepared deletes."""
-WRITE_AT: Final = 40
+INDEX_FLUSH_CHANGES: Final = 40
 """Changes with which the index is written: so that members start with one that lags."""
-_REAL: Final = (
+_UNPATCHED_MODULES: Final = (
     "kvorum.testing",
     "kvorum.common.h2",
     "kvorum.common.log",
@@ -63,42 +63,42 @@ _REAL: Final = (
 
 
 @contextmanager
-def simulated(world: World, *, checks_index: bool = False) -> Iterator[System]:
-    """All of Kvorum runs on ``world`` meanwhile. One at a time. ``checks_index`` lets starting
+def install_fakes(scheduler: EventScheduler, *, checks_index: bool = False) -> Iterator[FakeSystem]:
+    """All of Kvorum runs on ``scheduler`` meanwhile. One at a time. ``checks_index`` lets starting
     members check their index."""
-    system = System(world)
-    stand_ins = _stand_ins(world, system)
+    system = FakeSystem(scheduler)
+    fakes = _build_fakes(scheduler, system)
     undo: list[tuple[dict[str, Any], str, Any]] = []
-    opened: list[dict[str, Any]] = []
-    segment_sizes = _segment_sizes()
+    namespaces: list[dict[str, Any]] = []
+    wal_defaults = _get_wal_kwdefaults()
     try:
         for name, module in sorted(sys.modules.items()):
-            if name.startswith("kvorum.") and not name.startswith(_REAL):
-                undo += _replace(vars(module), stand_ins)
-                opened.append(vars(module))
-        for names in opened:
-            names["open"] = system.open_file  # hides the builtin
-        for defaults in segment_sizes:
-            defaults["segment_size"] = SEGMENT_SIZE
+            if name.startswith("kvorum.") and not name.startswith(_UNPATCHED_MODULES):
+                undo += _patch_globals(vars(module), fakes)
+                namespaces.append(vars(module))
+        for namespace in namespaces:
+            namespace["open"] = system.open_file  # hides the builtin
+        for defaults in wal_defaults:
+            defaults["segment_size"] = WAL_SEGMENT_BYTES
         for module, name, value in (
-            (reactions, "MAX_UNCOMMITTED", MAX_UNCOMMITTED),
-            (raftnode, "MAX_UNAPPLIED", MAX_UNCOMMITTED),
-            (ranges, "MANY", MANY),
-            (txn, "LARGE", (txn.RANGE_KEYS + MANY) * txn.KEY_COST),
-            (index, "PAGE", MANY),
-            (kv, "MIN_KEYS", MANY),
-            (large_deletes, "MIN_KEYS", MANY),
-            (large_deletes, "PACED_KEYS", MANY),
-            (large_deletes, "KEYS_PER_SECOND", 10 * MANY),
-            (indexing, "WRITE_AT", WRITE_AT),
+            (reactions, "MAX_UNCOMMITTED", MAX_UNCOMMITTED_BYTES),
+            (raftnode, "MAX_UNAPPLIED", MAX_UNCOMMITTED_BYTES),
+            (ranges, "MANY", KEYS_PER_STEP),
+            (txn, "LARGE", (txn.RANGE_LOOKUP_COST_KEYS + KEYS_PER_STEP) * txn.KEY_COST_BYTES),
+            (index, "PAGE", KEYS_PER_STEP),
+            (kv, "MIN_KEYS", KEYS_PER_STEP),
+            (large_deletes, "MIN_KEYS", KEYS_PER_STEP),
+            (large_deletes, "PACED_KEYS", KEYS_PER_STEP),
+            (large_deletes, "KEYS_PER_SECOND", 10 * KEYS_PER_STEP),
+            (indexing, "WRITE_AT", INDEX_FLUSH_CHANGES),
             (indexing, "has_interpreter", lambda: False),
             (scrubber, "has_interpreter", lambda: False),
             # Otherwise, this check would hide bugs that leave a wrong index behind.
             (startup_check, "SMALL_FILE_ROWS", check.SMALL_FILE_ROWS if checks_index else -1),
-            (indexer, "MADE_AT_ONCE", 2 * WRITE_AT),
-            (reactions, "MAX_WAITING", 2 * WRITE_AT),
-            (stored, "PART", WRITE_AT // 4),
-            (stored, "STEP", WRITE_AT),
+            (indexer, "MADE_AT_ONCE", 2 * INDEX_FLUSH_CHANGES),
+            (reactions, "MAX_WAITING", 2 * INDEX_FLUSH_CHANGES),
+            (stored, "PART", INDEX_FLUSH_CHANGES // 4),
+            (stored, "STEP", INDEX_FLUSH_CHANGES),
         ):
             undo.append((vars(module), name, vars(module)[name]))
             vars(module)[name] = value
@@ -106,32 +106,42 @@ def simulated(world: World, *, checks_index: bool = False) -> Iterator[System]:
         # These are imported inside of functions.
         undo += [(modules, "shutil", shutil), (modules, "fcntl", fcntl)]
         modules["shutil"], modules["fcntl"] = system.shutil, system.fcntl
-        with patch.object(indexer.Indexer, "_save", _after_commit(indexer.Indexer._save)):
+        with patch.object(
+            indexer.IndexFileManager,
+            "_write_memtable",
+            _assert_index_saved_after_commit(indexer.IndexFileManager._write_memtable),
+        ):
             yield system
     finally:
-        for defaults in segment_sizes:
+        for defaults in wal_defaults:
             defaults["segment_size"] = encoder.SEGMENT_SIZE
-        for names in opened:
-            del names["open"]
-        for names, name, real in undo:
-            names[name] = real
+        for namespace in namespaces:
+            del namespace["open"]
+        for namespace, name, real in undo:
+            namespace[name] = real
 
 
-def _after_commit(save: Callable[..., None]) -> Callable[..., None]:
+def _assert_index_saved_after_commit(save: Callable[..., None]) -> Callable[..., None]:
     """Check that the index is never written before its records. A crash between the two is too rare
     to rely on."""
 
-    def checked(self: indexer.Indexer, layer: Any, reached: stored.Reached, *, paced: bool) -> None:
-        backend, last = self._backend, reached.last
-        if backend._key.overlay.get(last) or backend._key.frozen.get(last):
+    def check_and_save(
+        self: indexer.IndexFileManager,
+        layer: Any,
+        checkpoint: stored.IndexCheckpoint,
+        *,
+        paced: bool,
+    ) -> None:
+        backend, last = self._backend, checkpoint.last_rev
+        if backend._key_buffer.overlay.get(last) or backend._key_buffer.frozen.get(last):
             # The record may be a repaired copy of a committed one.
-            assert backend.committed_revisions(last, 1), "the index is ahead of the database"
-        save(self, layer, reached, paced=paced)
+            assert backend.list_committed_revisions(last, 1), "the index is ahead of the database"
+        save(self, layer, checkpoint, paced=paced)
 
-    return checked
+    return check_and_save
 
 
-def _stand_ins(world: World, system: System) -> dict[int, tuple[object, object]]:
+def _build_fakes(scheduler: EventScheduler, system: FakeSystem) -> dict[int, tuple[object, object]]:
     """What replaces what, by the identity of the real thing."""
     pairs: list[tuple[object, object]] = [
         (os, system.os),
@@ -139,57 +149,57 @@ def _stand_ins(world: World, system: System) -> dict[int, tuple[object, object]]
         (shutil, system.shutil),
         (time, system.time),
         (threading, system.threading),
-        (lmdb, Lmdb(system)),
+        (lmdb, FakeLmdbModule(system)),
         (pathlib.Path, system.Path),
         (time.perf_counter, system.time.perf_counter),
         (time.monotonic, system.time.monotonic),
         (threading.Lock, system.threading.Lock),
         (threading.Thread, system.threading.Thread),
         (threading.Event, system.threading.Event),
-        (random.SystemRandom, _randoms(world)),
-        (threads.ThreadPool, Executor),
-        (diskthread.DiskThread, _disk_threads(world)),
-        (kernelsync.KernelSync, _kernel_syncs(world, system)),
-        (worker.Worker, _workers(world)),
-        (image.Image, sim_image.Image),
-        (image.is_image, sim_image.is_image),
+        (random.SystemRandom, _make_fake_system_random(scheduler)),
+        (threads.ThreadPool, InlineExecutor),
+        (diskthread.DiskThread, _make_disk_thread_class(scheduler)),
+        (kernelsync.AioFileSyncer, _make_kernel_sync_class(scheduler, system)),
+        (worker.CommitThread, _make_worker_class(scheduler)),
+        (image.RawFileCopy, sim_image.FakeLmdbImage),
+        (image.is_lmdb_file, sim_image.is_database_image),
         (check._check_pages, lambda path: None),
         (pages.count_rows, lambda path: 0),
-        (pages.check_headers, lambda path, limits: None),
-        (pages.small_value, lambda path, table, key: None),
-        (image.image_value, sim_image.image_value),
-        (image.image_size, lambda path: 0),
-        (replace_db._download, sim_http.download),
+        (pages.check_page_headers, lambda path, limits: None),
+        (pages.read_inline_value, lambda path, table, key: None),
+        (image.read_value_from_file, sim_image.read_image_value),
+        (image.read_lmdb_file_size, lambda path: 0),
+        (replace_db._download_database, sim_http.download_database),
     ]
-    return {id(real): (real, stand_in) for real, stand_in in pairs}
+    return {id(real): (real, fake) for real, fake in pairs}
 
 
-def _replace(
-    names: dict[str, Any], stand_ins: dict[int, tuple[object, object]]
+def _patch_globals(
+    namespace: dict[str, Any], fakes: dict[int, tuple[object, object]]
 ) -> list[tuple[dict[str, Any], str, Any]]:
-    found = [(name, value) for name, value in names.items() if id(value) in stand_ins]
-    for name, value in found:
-        names[name] = stand_ins[id(value)][1]
-    return [(names, name, value) for name, value in found]
+    matches = [(name, value) for name, value in namespace.items() if id(value) in fakes]
+    for name, value in matches:
+        namespace[name] = fakes[id(value)][1]
+    return [(namespace, name, value) for name, value in matches]
 
 
-def _segment_sizes() -> list[dict[str, Any]]:
+def _get_wal_kwdefaults() -> list[dict[str, Any]]:
     """Where the size of a log's segments is a default."""
     wal: Any = WAL
     functions = [wal.__init__, wal.create.__func__, wal.open.__func__, log.open_log]
     return [function.__kwdefaults__ for function in functions]
 
 
-def _current(world: World) -> Process:
-    assert world.current is not None, "made by nobody"
-    return world.current
+def _get_current_process(scheduler: EventScheduler) -> SimProcess:
+    assert scheduler.current_process is not None, "made by nobody"
+    return scheduler.current_process
 
 
-def _randoms(world: World) -> Callable[[], random.Random]:
-    return lambda: _current(world).random
+def _make_fake_system_random(scheduler: EventScheduler) -> Callable[[], random.Random]:
+    return lambda: _get_current_process(scheduler).random
 
 
-class Executor:
+class InlineExecutor:
     """``ThreadPool``: for the loop it only stands for a name; what is submitted to it
     directly is done at once."""
 
@@ -204,7 +214,7 @@ class Executor:
             future.set_exception(error)
         return future
 
-    def __enter__(self) -> Executor:
+    def __enter__(self) -> InlineExecutor:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -214,73 +224,73 @@ class Executor:
         pass
 
 
-def _disk_threads(world: World) -> type:
-    class DiskThread:
+def _make_disk_thread_class(scheduler: EventScheduler) -> type:
+    class FakeDiskThread:
         """`kvorum.member.server.disk.diskthread.DiskThread`."""
 
         def __init__(self, name: str, loop: object) -> None:
-            process = _current(world)
-            self._thread = Blocking(process, process.sync_cost)
+            process = _get_current_process(scheduler)
+            self._thread = SimWorkerThread(process, process.sample_sync_duration)
 
-        def submit(self, work: Callable[[], Any], done: Callable[[Any], None]) -> None:
-            self._thread.submit(work, done)
+        def submit(self, job: Callable[[], Any], on_done: Callable[[Any], None]) -> None:
+            self._thread.submit(job, on_done)
 
         def close(self) -> None:
-            self._thread.finish()
+            self._thread.drain_without_callbacks()
 
-    return DiskThread
+    return FakeDiskThread
 
 
-def _kernel_syncs(world: World, system: System) -> type:
-    class KernelSync:
-        """`kvorum.member.server.disk.kernelsync.KernelSync`."""
+def _make_kernel_sync_class(scheduler: EventScheduler, system: FakeSystem) -> type:
+    class FakeKernelSync:
+        """`kvorum.member.server.disk.kernelsync.AioFileSyncer`."""
 
         def __init__(self) -> None:
-            process = _current(world)
-            self._kernel = Blocking(process, process.sync_cost)
+            process = _get_current_process(scheduler)
+            self._kernel = SimWorkerThread(process, process.sample_sync_duration)
             self._random = process.random
-            self._crowded = process.random.choice([0.0, 0.0, 0.05])
-            self._fickle = process.random.choice([0.0, 0.0, 0.005])
+            self._eagain_probability = process.random.choice([0.0, 0.0, 0.05])
+            self._einval_probability = process.random.choice([0.0, 0.0, 0.005])
 
         @classmethod
-        def open(cls, loop: object) -> KernelSync | None:
+        def open_if_supported(cls, loop: object) -> FakeKernelSync | None:
             """Not every machine has it."""
-            return cls() if _current(world).random.random() < 0.7 else None
+            return cls() if _get_current_process(scheduler).random.random() < 0.7 else None
 
-        def start(self, fd: int, done: Callable[[OSError | None], None]) -> None:
+        def start_call(self, fd: int, on_done: Callable[[OSError | None], None]) -> None:
             """It may have no room just now, or not do it any more."""
             assert not self._kernel.pending, "one sync at a time"
-            if self._random.random() < self._crowded:
+            if self._random.random() < self._eagain_probability:
                 raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
-            if self._random.random() < self._fickle:
+            if self._random.random() < self._einval_probability:
                 raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
-            self._kernel.submit(lambda: system.os.fdatasync(fd), done)
+            self._kernel.submit(lambda: system.os.fdatasync(fd), on_done)
 
-        def wait(self) -> None:
+        def wait_for_data(self) -> None:
             self._kernel.drain()
 
         def close(self) -> None:
             pass
 
-    return KernelSync
+    return FakeKernelSync
 
 
-def _workers(world: World) -> type:
-    class Worker:
-        """`kvorum.member.backend.worker.Worker`."""
+def _make_worker_class(scheduler: EventScheduler) -> type:
+    class FakeWorker:
+        """`kvorum.member.backend.worker.CommitThread`."""
 
         def __class_getitem__(cls, item: object) -> type:
             return cls
 
         def __init__(self, name: str, loop: object, done: Callable[[Any], None]) -> None:
-            process = _current(world)
-            self._thread = Blocking(process, process.sync_cost)
-            self._done = done
+            process = _get_current_process(scheduler)
+            self._thread = SimWorkerThread(process, process.sample_sync_duration)
+            self._on_done = done
 
         def submit(self, work: Callable[[], Any]) -> None:
-            self._thread.submit(work, self._done)
+            self._thread.submit(work, self._on_done)
 
         def stop(self) -> None:
             self._thread.drain()
 
-    return Worker
+    return FakeWorker

@@ -16,11 +16,11 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, Final
 
-from sim.disk import Directory, File, Node, OpenFile, PowerCut
-from sim.process import Process
-from sim.world import World
+from sim.disk import DirectoryNode, FileNode, Node, OpenFile, PowerLossInterrupt
+from sim.process import SimProcess
+from sim.world import EventScheduler
 
-_CONSTANTS: Final = (
+_PASSTHROUGH_PREFIXES: Final = (
     "O_",
     "SEEK_",
     "W_OK",
@@ -31,17 +31,25 @@ _CONSTANTS: Final = (
     "fspath",
     "strerror",
 )
-_PURE: Final = ("join", "basename", "dirname", "samestat", "normpath", "isabs", "splitext")
+_PURE_PATH_FUNCTIONS: Final = (
+    "join",
+    "basename",
+    "dirname",
+    "samestat",
+    "normpath",
+    "isabs",
+    "splitext",
+)
 AnyPath = str | os.PathLike[str]
-FREE_SPACE: Final = 1 << 40
+FREE_SPACE_BYTES: Final = 1 << 40
 
 
-class System:
+class FakeSystem:
     """All of it for one world."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
-        self._descriptors = 1000
+    def __init__(self, scheduler: EventScheduler) -> None:
+        self._scheduler = scheduler
+        self._last_fd = 1000
         system = self
 
         class Path(SimPath):
@@ -51,55 +59,55 @@ class System:
             _system = system
 
         self.Path = Path
-        self.os = Os(self)
-        self.fcntl = Fcntl(self)
-        self.shutil = Shutil(self)
-        self.time = Time(self)
-        self.threading = Threading()
+        self.os = FakeOs(self)
+        self.fcntl = FakeFcntl(self)
+        self.shutil = FakeShutil(self)
+        self.time = FakeTime(self)
+        self.threading = FakeThreading()
 
     @property
-    def process(self) -> Process:
+    def current_process(self) -> SimProcess:
         """Whose code is running. An ended one's may no longer do anything: what is left of it is
         cleared away when nobody looks."""
-        process = self._world.current
+        process = self._scheduler.current_process
         if process is None:
-            raise PowerCut
+            raise PowerLossInterrupt
         return process
 
-    def node(self, fd: int) -> Node:
-        return self.description(fd).node
+    def get_node(self, fd: int) -> Node:
+        return self.get_open_file(fd).node
 
-    def description(self, fd: int) -> OpenFile:
+    def get_open_file(self, fd: int) -> OpenFile:
         try:
-            return self.process.files[fd]
+            return self.current_process.files[fd]
         except KeyError:
             raise OSError(errno.EBADF, os.strerror(errno.EBADF)) from None
 
-    def file(self, fd: int) -> File:
-        node = self.node(fd)
-        if not isinstance(node, File):
+    def get_file_node(self, fd: int) -> FileNode:
+        node = self.get_node(fd)
+        if not isinstance(node, FileNode):
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR))
         return node
 
     def open(self, path: AnyPath, flags: int) -> int:
-        process = self.process
-        place = os.fspath(path)
+        process = self.current_process
+        name = os.fspath(path)
         disk = process.disk
-        node = disk.find(place)
+        node = disk.find_node(name)
         if node is None:
             if not flags & os.O_CREAT:
-                raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), place)
-            node = disk.create(place, File(disk.number()))
+                raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
+            node = disk.create(name, FileNode(disk.allocate_inode()))
         elif flags & os.O_CREAT and flags & os.O_EXCL:
-            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), place)
-        elif flags & os.O_TRUNC and isinstance(node, File):
-            disk.touched()
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), name)
+        elif flags & os.O_TRUNC and isinstance(node, FileNode):
+            disk.trigger_pending_faults()
             node.resize(0)
-        if flags & os.O_DIRECTORY and not isinstance(node, Directory):
-            raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), place)
-        self._descriptors += 1
-        process.files[self._descriptors] = OpenFile(node)
-        return self._descriptors
+        if flags & os.O_DIRECTORY and not isinstance(node, DirectoryNode):
+            raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), name)
+        self._last_fd += 1
+        process.files[self._last_fd] = OpenFile(node)
+        return self._last_fd
 
     def open_file(self, path: AnyPath, mode: str = "r", *_: object) -> SimFile:
         """The builtin ``open``."""
@@ -109,25 +117,25 @@ class System:
         return SimFile(self, fd, closefd=True)
 
     def close(self, fd: int) -> None:
-        description = self.description(fd)
-        del self.process.files[fd]
+        description = self.get_open_file(fd)
+        del self.current_process.files[fd]
         if description.node.lock is description:
             description.node.lock = None
 
-    def lock(self, fd: int) -> bool:
-        description = self.description(fd)
+    def try_lock(self, fd: int) -> bool:
+        description = self.get_open_file(fd)
         if description.node.lock not in (None, description):
             return False
         description.node.lock = description
         return True
 
 
-class Os:
+class FakeOs:
     """``os``."""
 
-    def __init__(self, system: System) -> None:
+    def __init__(self, system: FakeSystem) -> None:
         self._system = system
-        pure = {name: getattr(os.path, name) for name in _PURE}
+        pure = {name: getattr(os.path, name) for name in _PURE_PATH_FUNCTIONS}
         self.path = SimpleNamespace(exists=self._exists, ismount=lambda path: False, **pure)
         self._random = Random(0)
 
@@ -136,12 +144,12 @@ class Os:
         return self._random.randbytes(size)
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith(_CONSTANTS):
+        if name.startswith(_PASSTHROUGH_PREFIXES):
             return getattr(os, name)
         raise AttributeError(f"os.{name} is not simulated")
 
     def _exists(self, path: AnyPath) -> bool:
-        return self._system.process.disk.find(os.fspath(path)) is not None
+        return self._system.current_process.disk.find_node(os.fspath(path)) is not None
 
     def open(self, path: AnyPath, flags: int, mode: int = 0o777) -> int:
         return self._system.open(path, flags)
@@ -150,58 +158,58 @@ class Os:
         self._system.close(fd)
 
     def fsync(self, fd: int) -> None:
-        process = self._system.process
-        process.disk.sync(self._system.node(fd), process.sync_cost())
+        process = self._system.current_process
+        process.disk.sync(self._system.get_node(fd), process.sample_sync_duration())
 
     fdatasync = fsync
 
     def pwrite(self, fd: int, data: bytes, offset: int) -> int:
-        file, process = self._system.file(fd), self._system.process
-        process.disk.touched()
-        process.disk.spent += process.write_cost()
+        file, process = self._system.get_file_node(fd), self._system.current_process
+        process.disk.trigger_pending_faults()
+        process.disk.io_seconds += process.sample_write_duration()
         file.write(offset, bytes(data))
         return len(data)
 
     def pread(self, fd: int, count: int, offset: int) -> bytes:
-        return self._system.file(fd).read(offset, count)
+        return self._system.get_file_node(fd).read(offset, count)
 
     def write(self, fd: int, data: bytes) -> int:
-        description = self._system.description(fd)
+        description = self._system.get_open_file(fd)
         self.pwrite(fd, data, description.position)
         description.position += len(data)
         return len(data)
 
     def read(self, fd: int, count: int) -> bytes:
-        description = self._system.description(fd)
+        description = self._system.get_open_file(fd)
         data = self.pread(fd, count, description.position)
         description.position += len(data)
         return data
 
     def ftruncate(self, fd: int, size: int) -> None:
-        self._system.process.disk.touched()
-        self._system.file(fd).resize(size)
+        self._system.current_process.disk.trigger_pending_faults()
+        self._system.get_file_node(fd).resize(size)
 
     def posix_fallocate(self, fd: int, offset: int, size: int) -> None:
-        file = self._system.file(fd)
+        file = self._system.get_file_node(fd)
         if offset + size > file.size:
-            self._system.process.disk.touched()
+            self._system.current_process.disk.trigger_pending_faults()
             file.resize(offset + size)
 
     def posix_fadvise(self, fd: int, offset: int, size: int, advice: int) -> None:
         """Nothing is cached for real."""
 
     def fstat(self, fd: int) -> os.stat_result:
-        return _stat(self._system.node(fd))
+        return _make_stat_result(self._system.get_node(fd))
 
     def stat(self, path: AnyPath) -> os.stat_result:
-        return _stat(self._system.process.disk.need(os.fspath(path)))
+        return _make_stat_result(self._system.current_process.disk.require_node(os.fspath(path)))
 
     def statvfs(self, path: AnyPath) -> SimpleNamespace:
-        return SimpleNamespace(f_bavail=FREE_SPACE // 4096, f_frsize=4096)
+        return SimpleNamespace(f_bavail=FREE_SPACE_BYTES // 4096, f_frsize=4096)
 
     def lseek(self, fd: int, position: int, whence: int) -> int:
         assert whence == os.SEEK_SET, "only seeking from the start is simulated"
-        self._system.description(fd).position = position
+        self._system.get_open_file(fd).position = position
         return position
 
     def fdopen(
@@ -210,18 +218,18 @@ class Os:
         return SimFile(self._system, fd, closefd)
 
     def rename(self, source: AnyPath, target: AnyPath) -> None:
-        self._system.process.disk.rename(os.fspath(source), os.fspath(target))
+        self._system.current_process.disk.rename(os.fspath(source), os.fspath(target))
 
     replace = rename
 
     def unlink(self, path: AnyPath) -> None:
-        self._system.process.disk.remove(os.fspath(path))
+        self._system.current_process.disk.remove(os.fspath(path))
 
     remove = unlink
 
     def listdir(self, path: AnyPath) -> list[str]:
-        node = self._system.process.disk.need(os.fspath(path))
-        assert isinstance(node, Directory)
+        node = self._system.current_process.disk.require_node(os.fspath(path))
+        assert isinstance(node, DirectoryNode)
         return sorted(node.entries)
 
     def access(self, path: AnyPath, mode: int) -> bool:
@@ -236,7 +244,7 @@ class Os:
 class SimFile:
     """What ``os.fdopen`` gives."""
 
-    def __init__(self, system: System, fd: int, closefd: bool) -> None:
+    def __init__(self, system: FakeSystem, fd: int, closefd: bool) -> None:
         self._system = system
         self._fd = fd
         self._closefd = closefd
@@ -246,7 +254,7 @@ class SimFile:
         return self._fd
 
     def read(self, count: int = -1) -> bytes:
-        count = self._system.file(self._fd).size if count < 0 else count
+        count = self._system.get_file_node(self._fd).size if count < 0 else count
         return self._system.os.read(self._fd, count)
 
     def write(self, data: bytes) -> int:
@@ -259,7 +267,7 @@ class SimFile:
         """Nothing is held back."""
 
     def tell(self) -> int:
-        return self._system.description(self._fd).position
+        return self._system.get_open_file(self._fd).position
 
     def seek(self, position: int, whence: int = 0) -> int:
         return self._system.os.lseek(self._fd, position, whence)
@@ -280,30 +288,30 @@ class SimPath(PurePosixPath):
     """``pathlib.Path``."""
 
     __slots__ = ()
-    _system: System
+    _system: FakeSystem
 
     def exists(self) -> bool:
-        return self._node() is not None
+        return self._find_node() is not None
 
     def is_dir(self) -> bool:
-        return isinstance(self._node(), Directory)
+        return isinstance(self._find_node(), DirectoryNode)
 
     def is_file(self) -> bool:
-        return isinstance(self._node(), File)
+        return isinstance(self._find_node(), FileNode)
 
     def iterdir(self) -> Iterator[SimPath]:
         for name in self._system.os.listdir(self):
             yield self / name
 
     def mkdir(self, mode: int = 0o777, parents: bool = False, exist_ok: bool = False) -> None:
-        disk = self._system.process.disk
+        disk = self._system.current_process.disk
         if self.exists():
             if not exist_ok:
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(self))
             return
         if parents and self.parent != self:
             self.parent.mkdir(mode, parents=True, exist_ok=True)
-        disk.create(str(self), Directory(disk.number()))
+        disk.create(str(self), DirectoryNode(disk.allocate_inode()))
 
     def touch(self, mode: int = 0o666, exist_ok: bool = True) -> None:
         flags = os.O_CREAT | (0 if exist_ok else os.O_EXCL)
@@ -322,8 +330,8 @@ class SimPath(PurePosixPath):
         return self._system.os.stat(self)
 
     def read_bytes(self) -> bytes:
-        node = self._system.process.disk.need(str(self))
-        assert isinstance(node, File)
+        node = self._system.current_process.disk.require_node(str(self))
+        assert isinstance(node, FileNode)
         return node.read(0, node.size)
 
     def read_text(self) -> str:
@@ -338,23 +346,23 @@ class SimPath(PurePosixPath):
     def open(self, mode: str = "r", buffering: int = -1) -> SimFile:
         return self._system.open_file(self, mode)
 
-    def _node(self) -> Node | None:
-        return self._system.process.disk.find(str(self))
+    def _find_node(self) -> Node | None:
+        return self._system.current_process.disk.find_node(str(self))
 
 
-class Fcntl:
+class FakeFcntl:
     """``fcntl``: locks of open file descriptions, which are all that is used."""
 
     F_WRLCK = 1
     F_OFD_SETLK = 37
     LOCK_EX, LOCK_SH, LOCK_NB, LOCK_UN = 2, 1, 4, 8
 
-    def __init__(self, system: System) -> None:
+    def __init__(self, system: FakeSystem) -> None:
         self._system = system
 
     def flock(self, fd: int, operation: int) -> None:
         """Shared locks are never held by two in a simulation, so they are as good as exclusive."""
-        if not self._system.lock(fd):
+        if not self._system.try_lock(fd):
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
     def fcntl(self, fd: int, command: int, argument: object) -> None:
@@ -362,47 +370,47 @@ class Fcntl:
         self.flock(fd, self.LOCK_EX)
 
 
-class Shutil:
+class FakeShutil:
     """``shutil``."""
 
-    def __init__(self, system: System) -> None:
+    def __init__(self, system: FakeSystem) -> None:
         self._system = system
 
     def rmtree(self, path: AnyPath, ignore_errors: bool = False) -> None:
-        place = self._system.Path(path)
-        if ignore_errors and not place.exists():
+        directory = self._system.Path(path)
+        if ignore_errors and not directory.exists():
             return
-        for child in place.iterdir():
+        for child in directory.iterdir():
             if child.is_dir():
                 self.rmtree(child)
             else:
                 child.unlink()
-        self._system.os.unlink(place)
+        self._system.os.unlink(directory)
 
     def copyfile(self, source: AnyPath, target: AnyPath) -> None:
         self._system.Path(target).write_bytes(self._system.Path(source).read_bytes())
 
 
-class Time:
+class FakeTime:
     """``time``."""
 
-    def __init__(self, system: System) -> None:
+    def __init__(self, system: FakeSystem) -> None:
         self._system = system
 
     def time(self) -> float:
-        return self._system.process.wall_time()
+        return self._system.current_process.wall_time()
 
     def time_ns(self) -> int:
         return int(self.time() * 1e9)
 
     def monotonic(self) -> float:
-        process = self._system.process
-        return process.local(process.world.now)
+        process = self._system.current_process
+        return process.to_local_time(process.scheduler.now)
 
     def perf_counter(self) -> float:
         """Goes on within an event too, by what its writes and syncs cost."""
-        process = self._system.process
-        return process.world.now + process.disk.spent
+        process = self._system.current_process
+        return process.scheduler.now + process.disk.io_seconds
 
     process_time = thread_time = perf_counter
 
@@ -413,7 +421,7 @@ class Time:
         """Only threads sleep, and those take their time as a whole."""
 
 
-class Threading:
+class FakeThreading:
     """``threading``: a thread runs when it is started, to its end."""
 
     class Thread:
@@ -465,8 +473,8 @@ class Threading:
             return True
 
 
-def _stat(node: Node) -> os.stat_result:
-    is_file = isinstance(node, File)
+def _make_stat_result(node: Node) -> os.stat_result:
+    is_file = isinstance(node, FileNode)
     mode = (stat.S_IFREG if is_file else stat.S_IFDIR) | 0o600
-    size = node.size if isinstance(node, File) else 0
-    return os.stat_result((mode, node.number, 1, 1, 0, 0, size, 0, 0, 0))
+    size = node.size if isinstance(node, FileNode) else 0
+    return os.stat_result((mode, node.inode, 1, 1, 0, 0, size, 0, 0, 0))

@@ -7,45 +7,52 @@ from typing import TYPE_CHECKING, Final
 
 from kvorum.common.pb import mvccpb
 from kvorum.testing.history import Event, KeyValue
-from kvorum.testing.linearizability import Undecided, check
-from kvorum.testing.watch_guarantees import OTHER_PAIR, Watch, Writes, check_watches
+from kvorum.testing.linearizability import SearchLimitExceededError, check
+from kvorum.testing.watch_guarantees import (
+    PREV_KV_MISMATCH_TEXT,
+    EventsByRevision,
+    Watch,
+    check_watches,
+)
 from sim import words
 
 if TYPE_CHECKING:
     from kvorum.testing.history import Operation
-    from sim.member import Member
+    from sim.member import SimMember
 
-BUCKETS: Final = ("key", "lease", "alarm", "members", "members_removed", "cluster")
-SHOWN: Final = 5
+COMPARED_BUCKETS: Final = ("key", "lease", "alarm", "members", "members_removed", "cluster")
+MAX_REPORTED_VIOLATIONS: Final = 5
 
 
-def equal_states(members: list[Member]) -> list[str]:
+def check_member_states_equal(members: list[SimMember]) -> list[str]:
     """All members hold the same: in the backend, bucket by bucket, and in memory."""
-    wrong: list[str] = []
+    violations: list[str] = []
     first, *others = members
     for other in others:
-        for bucket in BUCKETS:
-            mine, theirs = _bucket(first, bucket), _bucket(other, bucket)
-            if mine != theirs:
+        for bucket in COMPARED_BUCKETS:
+            expected, actual = _read_bucket(first, bucket), _read_bucket(other, bucket)
+            if expected != actual:
                 keys = sorted(
-                    k for k in mine.keys() | theirs.keys() if mine.get(k) != theirs.get(k)
+                    k for k in expected.keys() | actual.keys() if expected.get(k) != actual.get(k)
                 )
-                place, count = keys[0].hex(), len(keys)
-                wrong.append(
-                    f"{first} and {other} differ in {count} keys of {bucket}, first {place}:"
-                    f" {mine.get(keys[0])!r} and {theirs.get(keys[0])!r}"
+                first_key, count = keys[0].hex(), len(keys)
+                violations.append(
+                    f"{first} and {other} differ in {count} keys of {bucket}, first {first_key}:"
+                    f" {expected.get(keys[0])!r} and {actual.get(keys[0])!r}"
                 )
-        if _memory(first) != _memory(other):
-            wrong.append(f"{first} has {_memory(first)}, {other} has {_memory(other)}")
-    return wrong
+        if _get_in_memory_state(first) != _get_in_memory_state(other):
+            violations.append(
+                f"{first} has {_get_in_memory_state(first)}, {other} has {_get_in_memory_state(other)}"
+            )
+    return violations
 
 
-def _bucket(member: Member, bucket: str) -> dict[bytes, bytes]:
+def _read_bucket(member: SimMember, bucket: str) -> dict[bytes, bytes]:
     assert member.server is not None
     return dict(member.server.state.backend.range(bucket, b"", None))
 
 
-def _memory(member: Member) -> dict[str, object]:
+def _get_in_memory_state(member: SimMember) -> dict[str, object]:
     """What is kept beside the backend, where it must not differ."""
     server = member.server
     assert server is not None
@@ -57,11 +64,11 @@ def _memory(member: Member) -> dict[str, object]:
         "leases": sorted(server.state.lessor._leases),
         "voters": sorted(server.consensus.applier.conf_state.voters),
         "learners": sorted(server.consensus.applier.conf_state.learners),
-        "members": [m.to_json() for m in server.state.cluster.sorted()],
+        "members": [m.to_json() for m in server.state.cluster.sorted_members()],
     }
 
 
-def has_all(members: Iterable[Member], acknowledged: int) -> list[str]:
+def check_acked_writes_survive(members: Iterable[SimMember], acknowledged: int) -> list[str]:
     """Durability: nobody ends below what a client was told."""
     return [
         f"{member} ends at revision {member.server.state.store.rev},"
@@ -71,47 +78,55 @@ def has_all(members: Iterable[Member], acknowledged: int) -> list[str]:
     ]
 
 
-def what_happened(records: dict[bytes, bytes]) -> dict[int, tuple[Event, ...]]:
+def reconstruct_events(records: dict[bytes, bytes]) -> dict[int, tuple[Event, ...]]:
     """The events of each revision, with the pairs before, from the records of all members."""
     events: dict[int, list[Event]] = {}
-    pairs: dict[bytes, KeyValue] = {}
-    before: dict[bytes, KeyValue | None] = {}
+    kvs: dict[bytes, KeyValue] = {}
+    previous_kvs: dict[bytes, KeyValue | None] = {}
     current = 0
     for key in sorted(records):
         revision = int.from_bytes(key[:8], "big")
         if revision != current:
-            current, before = revision, {}
-        kv = words.pair(mvccpb.KeyValue.FromString(records[key]))
+            current, previous_kvs = revision, {}
+        kv = words.convert_key_value(mvccpb.KeyValue.FromString(records[key]))
         # Of two changes of a key in one revision, both have the pair before the revision.
-        prev = before.setdefault(kv.key, pairs.get(kv.key))
+        prev = previous_kvs.setdefault(kv.key, kvs.get(kv.key))
         if len(key) > 17:
-            pairs.pop(kv.key, None)
+            kvs.pop(kv.key, None)
             event = Event("delete", KeyValue(kv.key, b"", mod=revision), prev)
         else:
-            pairs[kv.key] = kv
+            kvs[kv.key] = kv
             event = Event("put", kv, prev)
         events.setdefault(revision, []).append(event)
-    return {revision: tuple(each) for revision, each in events.items()}
+    return {revision: tuple(batch) for revision, batch in events.items()}
 
 
-def watch_violations(watches: list[Watch], happened: Writes, members: list[Member]) -> list[str]:
+def check_watch_guarantees(
+    watches: list[Watch], writes: EventsByRevision, members: list[SimMember]
+) -> list[str]:
     """The pair before may be missing where the history was compacted before it was read. Whether it
     was is known by the members: who asked for it may not have been answered."""
     compacted = any(m.server is not None and m.server.state.store.compact_rev > 0 for m in members)
-    violations = check_watches(watches, happened)
-    kept = [v for v in violations if not (v.promise == "faithful" and OTHER_PAIR in v.what)]
-    excused = [v for v in violations if v not in kept]
+    violations = check_watches(watches, writes)
+    reported = [
+        v
+        for v in violations
+        if not (v.guarantee == "faithful" and PREV_KV_MISMATCH_TEXT in v.description)
+    ]
+    prev_kv_mismatches = [v for v in violations if v not in reported]
     if not compacted:
-        kept += excused
-    return [str(each) for each in kept[:SHOWN]]
+        reported += prev_kv_mismatches
+    return [str(violation) for violation in reported[:MAX_REPORTED_VIOLATIONS]]
 
 
-def linearizability(history: list[Operation], watches: list[Watch], happened: Writes) -> list[str]:
+def check_linearizability(
+    history: list[Operation], watches: list[Watch], writes: EventsByRevision
+) -> list[str]:
     """Judge the history, with what watches saw and what members did as evidence: it tells what
     became of requests of which no client knows, which may be too many to try all there is."""
     events = [event for watch in watches for event in watch.events()]
     try:
-        verdict = check(history, events=events, applied=happened)
-    except Undecided as error:
+        result = check(history, events=events, applied=writes)
+    except SearchLimitExceededError as error:
         return [f"the history could not be judged: {error}"]
-    return [] if verdict.ok else [verdict.explanation]
+    return [] if result.ok else [result.explanation]

@@ -7,92 +7,96 @@ from typing import Final
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.testing.watch_guarantees import Watch
 from sim import words
-from sim.calls import LOST, ClientCall, Outcome
-from sim.clients import RETRY, Caller
+from sim.calls import CODE_UNAVAILABLE, CallResult, SimClientCall
+from sim.clients import RETRY_INTERVAL_SECONDS, RpcClient
 from sim.workload import (
-    PROGRESS,
-    create_request,
-    record_response,
-    successor,
+    PROGRESS_REQUEST,
+    encode_watch_create_request,
+    make_resumed_watch,
+    record_watch_response,
 )
 
-ASKING_INTERVAL: Final = 1.0
+PROGRESS_INTERVAL_SECONDS: Final = 1.0
 """Seconds."""
 
 
-class Watcher:
+class WatchClient:
     """One range, watched in a chain of watches; ``watches`` has them all."""
 
-    def __init__(self, caller: Caller, key: bytes, end: bytes, *, prev: bool) -> None:
+    def __init__(self, rpc: RpcClient, key: bytes, end: bytes, *, prev: bool) -> None:
         self.stopped = False
-        self._settled = False
+        self._stays_connected = False
         self.watches: list[Watch] = []
-        self._caller = caller
+        self._rpc = rpc
         self._key = key
         self._end = end
         self._prev = prev
-        self._call: ClientCall | None = None
-        self._read_time = caller.random.choice([0.0, 0.0, 0.1, 0.4])
+        self._call: SimClientCall | None = None
+        self._read_time = rpc.random.choice([0.0, 0.0, 0.1, 0.4])
 
     def start(self) -> None:
-        self._open(Watch(self._key, self._end, 0, prev=self._prev))
-        self._later()
+        self._open_watch(Watch(self._key, self._end, 0, prev=self._prev))
+        self._schedule_random_action()
 
     @property
-    def current(self) -> Watch:
+    def current_watch(self) -> Watch:
         return self.watches[-1]
 
-    def _open(self, watch: Watch) -> None:
-        watch.name = f"{self._caller.name} #{len(self.watches)}"
+    def _open_watch(self, watch: Watch) -> None:
+        watch.name = f"{self._rpc.name} #{len(self.watches)}"
         self.watches.append(watch)
-        create = create_request(watch, self._caller.random)
-        self._call = self._caller.stream(
+        request = encode_watch_create_request(watch, self._rpc.random)
+        self._call = self._rpc.open_stream(
             words.WATCH,
-            lambda m: self._take(watch, m),
-            lambda o: self._lost(watch, o),
+            lambda message: self._on_response(watch, message),
+            lambda outcome: self._on_stream_end(watch, outcome),
             self._read_time,
         )
         if self._call is None:
-            self._caller.world.after(RETRY, self._lost, watch, Outcome(LOST))
+            self._rpc.scheduler.call_later(
+                RETRY_INTERVAL_SECONDS, self._on_stream_end, watch, CallResult(CODE_UNAVAILABLE)
+            )
         else:
-            self._call.send(create)
-            if self._caller.random.random() < 0.3:
-                self._call.send(PROGRESS)
+            self._call.send(request)
+            if self._rpc.random.random() < 0.3:
+                self._call.send(PROGRESS_REQUEST)
 
-    def _take(self, watch: Watch, message: bytes) -> None:
-        made = pb.WatchResponse.FromString(message)
-        record_response(watch, made)
-        if made.canceled and self._call is not None:
-            self._call.end(Outcome(LOST, error="canceled"))
+    def _on_response(self, watch: Watch, message: bytes) -> None:
+        response = pb.WatchResponse.FromString(message)
+        record_watch_response(watch, response)
+        if response.canceled and self._call is not None:
+            self._call.end(CallResult(CODE_UNAVAILABLE, error="canceled"))
 
-    def _lost(self, watch: Watch, outcome: Outcome) -> None:
+    def _on_stream_end(self, watch: Watch, outcome: CallResult) -> None:
         """The stream has ended: go on after the last revision that is whole."""
-        if self.stopped or watch is not self.current:
+        if self.stopped or watch is not self.current_watch:
             return
-        self._open(successor(watch))
+        self._open_watch(make_resumed_watch(watch))
 
-    def _later(self) -> None:
-        self._caller.world.after(self._caller.random.expovariate(1 / 1.5), self._fidget)
+    def _schedule_random_action(self) -> None:
+        self._rpc.scheduler.call_later(
+            self._rpc.random.expovariate(1 / 1.5), self._request_progress_or_reconnect
+        )
 
-    def _fidget(self) -> None:
+    def _request_progress_or_reconnect(self) -> None:
         """Ask for progress, or leave and come back."""
-        if self.stopped or self._settled:
+        if self.stopped or self._stays_connected:
             return
-        self._later()
+        self._schedule_random_action()
         if self._call is None or self._call.ended:
             return
-        if self._caller.random.random() < 0.6:
-            self._call.send(PROGRESS)
+        if self._rpc.random.random() < 0.6:
+            self._call.send(PROGRESS_REQUEST)
         else:
-            self._call.end(Outcome(LOST, error="left"))
+            self._call.end(CallResult(CODE_UNAVAILABLE, error="left"))
 
-    def settle(self) -> None:
+    def start_progress_polling(self) -> None:
         """From now on stay, and ask for progress regularly: left to chance, the next time may be
         after the end of the run."""
-        self._settled = True
-        self._ask()
+        self._stays_connected = True
+        self._poll_progress()
 
-    def _ask(self) -> None:
+    def _poll_progress(self) -> None:
         if self._call is not None and not self._call.ended:
-            self._call.send(PROGRESS)
-        self._caller.world.after(ASKING_INTERVAL, self._ask)
+            self._call.send(PROGRESS_REQUEST)
+        self._rpc.scheduler.call_later(PROGRESS_INTERVAL_SECONDS, self._poll_progress)

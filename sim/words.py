@@ -40,14 +40,14 @@ MEMBER_REMOVE: Final = "/etcdserverpb.Cluster/MemberRemove"
 ALARM: Final = "/etcdserverpb.Maintenance/Alarm"
 MOVE_LEADER: Final = "/etcdserverpb.Maintenance/MoveLeader"
 
-_TARGETS: Final = {
+_COMPARE_TARGETS: Final = {
     "version": (pb.Compare.VERSION, "version"),
     "create": (pb.Compare.CREATE, "create_revision"),
     "mod": (pb.Compare.MOD, "mod_revision"),
     "value": (pb.Compare.VALUE, "value"),
     "lease": (pb.Compare.LEASE, "lease"),
 }
-_RELATIONS: Final = {
+_COMPARE_OPERATORS: Final = {
     "=": pb.Compare.EQUAL,
     "!=": pb.Compare.NOT_EQUAL,
     "<": pb.Compare.LESS,
@@ -55,13 +55,13 @@ _RELATIONS: Final = {
 }
 
 
-def encode(request: Request) -> tuple[str, bytes]:
+def encode_request(request: Request) -> tuple[str, bytes]:
     """The method and the message of a request."""
-    path, message = _message(request)
+    path, message = _build_request_message(request)
     return path, message.SerializeToString()
 
 
-def _message(request: Request) -> tuple[str, Any]:
+def _build_request_message(request: Request) -> tuple[str, Any]:
     if isinstance(request, Put):
         put = pb.PutRequest(key=request.key, value=request.value, lease=request.lease)
         put.prev_kv = request.prev
@@ -77,83 +77,85 @@ def _message(request: Request) -> tuple[str, Any]:
     if isinstance(request, Revoke):
         return REVOKE, pb.LeaseRevokeRequest(ID=request.lease)
     txn = pb.TxnRequest(
-        compare=map(_compare, request.compares),
-        success=map(_operation, request.success),
-        failure=map(_operation, request.failure),
+        compare=map(_build_compare, request.compares),
+        success=map(_build_request_op, request.success),
+        failure=map(_build_request_op, request.failure),
     )
     return TXN, txn
 
 
-def _compare(compare: Compare) -> pb.Compare:
-    target, field = _TARGETS[compare.target]
-    made = pb.Compare(
+def _build_compare(compare: Compare) -> pb.Compare:
+    target, field = _COMPARE_TARGETS[compare.target]
+    message = pb.Compare(
         key=compare.key,
         range_end=compare.end,
         target=target,
-        result=_RELATIONS[compare.relation],
+        result=_COMPARE_OPERATORS[compare.relation],
     )
-    setattr(made, field, compare.operand)
-    return made
+    setattr(message, field, compare.operand)
+    return message
 
 
-def _operation(request: Request) -> pb.RequestOp:
-    path, message = _message(request)
+def _build_request_op(request: Request) -> pb.RequestOp:
+    path, message = _build_request_message(request)
     names = {PUT: "request_put", RANGE: "request_range", DELETE: "request_delete_range"}
     names[TXN] = "request_txn"
     return pb.RequestOp(**{names[path]: message})
 
 
-def decode(request: Request, message: bytes) -> Result:
+def decode_response(request: Request, message: bytes) -> Result:
     """The answer to a request."""
     if isinstance(request, Put):
-        return _put_result(pb.PutResponse.FromString(message))
+        return _convert_put_response(pb.PutResponse.FromString(message))
     if isinstance(request, Get):
-        return _get_result(pb.RangeResponse.FromString(message))
+        return _convert_range_response(pb.RangeResponse.FromString(message))
     if isinstance(request, Delete):
-        return _delete_result(pb.DeleteRangeResponse.FromString(message))
+        return _convert_delete_response(pb.DeleteRangeResponse.FromString(message))
     if isinstance(request, Revoke):
         return RevokeResult(pb.LeaseRevokeResponse.FromString(message).header.revision)
-    return _txn_result(pb.TxnResponse.FromString(message))
+    return _convert_txn_response(pb.TxnResponse.FromString(message))
 
 
-def _put_result(response: Any) -> PutResult:
-    prev = pair(response.prev_kv) if response.HasField("prev_kv") else None
+def _convert_put_response(response: Any) -> PutResult:
+    prev = convert_key_value(response.prev_kv) if response.HasField("prev_kv") else None
     return PutResult(response.header.revision, prev)
 
 
-def _get_result(response: Any) -> GetResult:
-    return GetResult(response.header.revision, tuple(map(pair, response.kvs)), response.count)
+def _convert_range_response(response: Any) -> GetResult:
+    return GetResult(
+        response.header.revision, tuple(map(convert_key_value, response.kvs)), response.count
+    )
 
 
-def _delete_result(response: Any) -> DeleteResult:
-    prev = tuple(map(pair, response.prev_kvs))
+def _convert_delete_response(response: Any) -> DeleteResult:
+    prev = tuple(map(convert_key_value, response.prev_kvs))
     return DeleteResult(response.header.revision, response.deleted, prev)
 
 
-def _txn_result(response: Any) -> TxnResult:
-    results = tuple(map(_operation_result, response.responses))
+def _convert_txn_response(response: Any) -> TxnResult:
+    results = tuple(map(_convert_response_op, response.responses))
     return TxnResult(response.header.revision, response.succeeded, results)
 
 
-def _operation_result(response: Any) -> Result:
+def _convert_response_op(response: Any) -> Result:
     kind = response.WhichOneof("response")
     decoders: dict[str, Callable[[Any], Result]] = {
-        "response_put": _put_result,
-        "response_range": _get_result,
-        "response_delete_range": _delete_result,
-        "response_txn": _txn_result,
+        "response_put": _convert_put_response,
+        "response_range": _convert_range_response,
+        "response_delete_range": _convert_delete_response,
+        "response_txn": _convert_txn_response,
     }
     return decoders[kind](getattr(response, kind))
 
 
-def pair(kv: Any) -> KeyValue:
+def convert_key_value(kv: Any) -> KeyValue:
     """A pair as histories have it."""
     return KeyValue(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
 
 
-def event(made: Any) -> Event:
+def convert_watch_event(message: Any) -> Event:
     """An event of a watch."""
-    prev = pair(made.prev_kv) if made.HasField("prev_kv") else None
-    if made.type == mvccpb.Event.DELETE:
-        return Event("delete", KeyValue(made.kv.key, b"", mod=made.kv.mod_revision), prev)
-    return Event("put", pair(made.kv), prev)
+    prev = convert_key_value(message.prev_kv) if message.HasField("prev_kv") else None
+    if message.type == mvccpb.Event.DELETE:
+        return Event("delete", KeyValue(message.kv.key, b"", mod=message.kv.mod_revision), prev)
+    return Event("put", convert_key_value(message.kv), prev)

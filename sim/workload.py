@@ -12,11 +12,13 @@ from kvorum.testing.history import Compare, Delete, Get, Operation, Put, Request
 from kvorum.testing.watch_guarantees import Response, Watch
 from sim import words
 
-RELATIONS: Final[list[Literal["<", ">", "="]]] = ["<", ">", "="]
-PROGRESS: Final = pb.WatchRequest(progress_request=pb.WatchProgressRequest()).SerializeToString()
-NO_EFFECT: Final = frozenset(
-    each.message
-    for each in (
+COMPARE_OPERATORS: Final[list[Literal["<", ">", "="]]] = ["<", ">", "="]
+PROGRESS_REQUEST: Final = pb.WatchRequest(
+    progress_request=pb.WatchProgressRequest()
+).SerializeToString()
+NO_EFFECT_ERRORS: Final = frozenset(
+    error.message
+    for error in (
         errors.KeyNotFound,
         errors.LeaseNotFound,
         errors.Compacted,
@@ -29,74 +31,76 @@ NO_EFFECT: Final = frozenset(
 
 
 class RequestGenerator:
-    """One client's requests. There are few keys, so that clients conflict. ``values`` must never
+    """One client's requests. There are few keys, so that clients conflict. ``next_value`` must never
     repeat itself, so that each read identifies a write."""
 
     def __init__(
-        self, random: Random, keys: int, values: Callable[[], bytes], *, only_reads: bool = False
+        self, random: Random, keys: int, next_value: Callable[[], bytes], *, read_only: bool = False
     ) -> None:
         self._random = random
         self._keys = [b"k%02d" % number for number in range(keys)]
-        self._value = values
-        self._only_reads = only_reads
-        self._seen: dict[bytes, int] = {}
+        self._next_value = next_value
+        self._read_only = read_only
+        self._mod_revisions: dict[bytes, int] = {}
 
-    def remember(self, operation: Operation) -> None:
+    def record_mod_revisions(self, operation: Operation) -> None:
         """Learn the mod revisions from a response, so that transactions can succeed."""
         result = operation.result
         if result is None:
             return
         for kv in getattr(result, "kvs", ()):
-            self._seen[kv.key] = kv.mod
+            self._mod_revisions[kv.key] = kv.mod
         if isinstance(operation.request, Put):
-            self._seen[operation.request.key] = result.revision
+            self._mod_revisions[operation.request.key] = result.revision
 
-    def next(self, newest: int = 0) -> Request:
+    def next_request(self, newest: int = 0) -> Request:
         """Return a request. Some reads ask for a revision shortly before ``newest``."""
         random = self._random
         key = random.choice(self._keys)
-        dice = random.uniform(0.35, 0.65) if self._only_reads else random.random()
-        if dice < 0.35:
-            return Put(key, self._value(), prev=random.random() < 0.2)
-        if dice < 0.6:
-            return self._get(key)
-        if dice < 0.7:
-            return self._stale_get(key, newest)
-        if dice < 0.76:
+        roll = random.uniform(0.35, 0.65) if self._read_only else random.random()
+        if roll < 0.35:
+            return Put(key, self._next_value(), prev=random.random() < 0.2)
+        if roll < 0.6:
+            return self._make_get(key)
+        if roll < 0.7:
+            return self._make_stale_get(key, newest)
+        if roll < 0.76:
             return Delete(key, prev=random.random() < 0.3)
-        if dice < 0.78:
+        if roll < 0.78:
             return Delete(key, random.choice(self._keys) + b"~")
-        return self._txn(key)
+        return self._make_txn(key)
 
-    def _get(self, key: bytes) -> Get:
+    def _make_get(self, key: bytes) -> Get:
         if self._random.random() < 0.2:
             return Get(b"k", b"l", limit=self._random.choice([0, 0, 2]))
         return Get(key)
 
-    def _stale_get(self, key: bytes, newest: int) -> Get:
+    def _make_stale_get(self, key: bytes, newest: int) -> Get:
         if newest > 1 and self._random.random() < 0.3:
             return Get(key, revision=self._random.randint(max(1, newest - 20), newest))
         return Get(key, b"l" if self._random.random() < 0.2 else b"", serializable=True)
 
-    def _txn(self, key: bytes) -> Txn:
+    def _make_txn(self, key: bytes) -> Txn:
         random = self._random
         other = random.choice(self._keys)
-        compares = [Compare(key, "mod", "=", self._seen.get(key, 0))]
+        compares = [Compare(key, "mod", "=", self._mod_revisions.get(key, 0))]
         if random.random() < 0.3:
-            compares = [Compare(key, "version", random.choice(RELATIONS), random.randint(0, 3))]
-        success: list[Request] = [Put(key, self._value(), prev=random.random() < 0.3)]
+            compares = [
+                Compare(key, "version", random.choice(COMPARE_OPERATORS), random.randint(0, 3))
+            ]
+        success: list[Request] = [Put(key, self._next_value(), prev=random.random() < 0.3)]
         if other != key:
-            more: list[Request] = [Put(other, self._value()), Delete(other), Get(other)]
-            success.append(random.choice(more))
-        whole = self._random.random() < 0.3  # long for a simulated member: it is read afterwards
-        success.append(Get(b"k", b"l") if whole else Get(key))
+            extra_ops: list[Request] = [Put(other, self._next_value()), Delete(other), Get(other)]
+            success.append(random.choice(extra_ops))
+        read_all = self._random.random() < 0.3  # long for a simulated member: it is read afterwards
+        success.append(Get(b"k", b"l") if read_all else Get(key))
         failure: list[Request] = [Get(key)]
         if random.random() < 0.2:
-            failure = [Put(key, self._value()), Get(other)]
+            failure = [Put(key, self._next_value()), Get(other)]
         return Txn(tuple(compares), tuple(success), tuple(failure))
 
 
-def create_request(watch: Watch, random: Random) -> bytes:
+def encode_watch_create_request(watch: Watch, random: Random) -> bytes:
     """Return the encoded WatchRequest that creates a watch, with random options."""
     create = pb.WatchCreateRequest(
         key=watch.key,
@@ -109,11 +113,11 @@ def create_request(watch: Watch, random: Random) -> bytes:
     return pb.WatchRequest(create_request=create).SerializeToString()
 
 
-def record_response(watch: Watch, response: pb.WatchResponse) -> None:
+def record_watch_response(watch: Watch, response: pb.WatchResponse) -> None:
     watch.responses.append(
         Response(
             response.header.revision,
-            tuple(map(words.event, response.events)),
+            tuple(map(words.convert_watch_event, response.events)),
             created=response.created,
             canceled=response.canceled,
             compacted=response.compact_revision,
@@ -122,19 +126,21 @@ def record_response(watch: Watch, response: pb.WatchResponse) -> None:
     )
 
 
-def complete_responses(responses: Sequence[Response]) -> list[Response]:
+def drop_trailing_fragments(responses: Sequence[Response]) -> list[Response]:
     """Omit the fragments at the end whose rest has never arrived."""
-    kept = list(responses)
-    while kept and kept[-1].fragment:
-        kept.pop()
-    return kept
+    complete = list(responses)
+    while complete and complete[-1].fragment:
+        complete.pop()
+    return complete
 
 
-def successor(watch: Watch) -> Watch:
+def make_resumed_watch(watch: Watch) -> Watch:
     """Return the watch that continues one whose stream has ended."""
     last = watch.responses[-1] if watch.responses else None
     if last is not None and last.canceled:  # its history has been compacted
         return Watch(watch.key, watch.end, max(last.compacted, 1), prev=watch.prev)
-    watch.responses = complete_responses(watch.responses)
-    resumes = watch if watch.reached() else None
-    return Watch(watch.key, watch.end, watch.next_start(), prev=watch.prev, resumes=resumes)
+    watch.responses = drop_trailing_fragments(watch.responses)
+    resumes = watch if watch.get_last_revision() else None
+    return Watch(
+        watch.key, watch.end, watch.get_resume_revision(), prev=watch.prev, resumes=resumes
+    )

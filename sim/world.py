@@ -15,15 +15,15 @@ from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any, Final, TypeVarTuple
 
 if TYPE_CHECKING:
-    from sim.process import Process
+    from sim.process import SimProcess
 
-EPOCH: Final = 1_700_000_000.0
+START_UNIX_TIME: Final = 1_700_000_000.0
 """The wall clock's time at the start of every run."""
 
 _Args = TypeVarTuple("_Args")
 
 
-class Handle:
+class EventHandle:
     """An event that waits. ``process`` None: it belongs to the world itself."""
 
     __slots__ = ("_args", "_callback", "_cancelled", "_context", "_when", "process")
@@ -32,7 +32,7 @@ class Handle:
         self,
         callback: Callable[..., object],
         args: tuple[Any, ...],
-        process: Process | None,
+        process: SimProcess | None,
         when: float,
         context: Context | None = None,
     ) -> None:
@@ -51,16 +51,16 @@ class Handle:
 
     def when(self) -> float:
         """In the loop's own time, as asyncio wants it."""
-        return self._when if self.process is None else self.process.local(self._when)
+        return self._when if self.process is None else self.process.to_local_time(self._when)
 
     def __repr__(self) -> str:
         return f"<Handle {self._callback!r}{' cancelled' if self._cancelled else ''}>"
 
 
-class World:
+class EventScheduler:
     """The clock and the queue. ``now`` is in seconds from the start of the run.
 
-    ``current`` is the process whose code is running. ``after_turn`` is called with a process after
+    ``current_process`` is the process whose code is running. ``after_event`` is called with a process after
     each of its events. ``failures`` gets whatever code let escape. ``processes`` keeps all that
     there were: were an ended one's tasks collected, what they do at their end would happen in the
     middle of something else.
@@ -69,81 +69,81 @@ class World:
     def __init__(self, seed: int) -> None:
         self.now = 0.0
         self.random = random.Random(seed)
-        self.current: Process | None = None
-        self.events = 0
+        self.current_process: SimProcess | None = None
+        self.event_count = 0
         self.failures: list[str] = []
-        self.processes: list[Process] = []
-        self.after_turn: Callable[[Process], None] = lambda process: None
-        self._timed: list[tuple[float, int, Handle]] = []
-        self._ready: deque[Handle] = deque()
-        self._order = 0
+        self.processes: list[SimProcess] = []
+        self.after_event: Callable[[SimProcess], None] = lambda process: None
+        self._timers: list[tuple[float, int, EventHandle]] = []
+        self._ready: deque[EventHandle] = deque()
+        self._sequence = 0
 
-    def fork(self, name: str) -> random.Random:
+    def derive_random(self, name: str) -> random.Random:
         """A generator of its own for a part, so that its draws do not move those of the others."""
         return random.Random(f"{self.random.random()} {name}")
 
     # Scheduling
 
-    def soon(
+    def call_soon(
         self,
         callback: Callable[..., object],
         *args: Any,
-        process: Process | None = None,
+        process: SimProcess | None = None,
         context: Context | None = None,
-    ) -> Handle:
+    ) -> EventHandle:
         """At this very moment, after what was asked for before."""
-        handle = Handle(callback, args, process, self.now, context)
+        handle = EventHandle(callback, args, process, self.now, context)
         self._ready.append(handle)
         return handle
 
-    def after(
+    def call_later(
         self,
         delay: float,
         callback: Callable[[*_Args], object],
         *args: *_Args,
-        process: Process | None = None,
+        process: SimProcess | None = None,
         context: Context | None = None,
-    ) -> Handle:
+    ) -> EventHandle:
         """``delay`` seconds from now."""
         when = self.now + max(0.0, delay)
-        handle = Handle(callback, args, process, when, context)
-        self._order += 1
-        heappush(self._timed, (when, self._order, handle))
+        handle = EventHandle(callback, args, process, when, context)
+        self._sequence += 1
+        heappush(self._timers, (when, self._sequence, handle))
         return handle
 
-    def first(self, handles: Sequence[Handle]) -> None:
+    def prepend_events(self, handles: Sequence[EventHandle]) -> None:
         """At this very moment, before all that waits."""
         self._ready.extendleft(reversed(handles))
 
     # Running
 
-    def run_until(self, when: float, stop: Callable[[], bool] = lambda: False) -> None:
-        """Let everything happen that happens before ``when``, or until ``stop``."""
-        while not stop():
+    def run_until(self, when: float, should_stop: Callable[[], bool] = lambda: False) -> None:
+        """Let everything happen that happens before ``when``, or until ``should_stop``."""
+        while not should_stop():
             if self._ready:
                 self.dispatch(self._ready.popleft())
-            elif self._timed and self._timed[0][0] <= when:
-                at, _, handle = heappop(self._timed)
-                self.now = max(self.now, at)
+            elif self._timers and self._timers[0][0] <= when:
+                due, _, handle = heappop(self._timers)
+                self.now = max(self.now, due)
                 self.dispatch(handle)
             else:
                 self.now = max(self.now, when)
                 return
 
-    def dispatch(self, handle: Handle) -> None:
+    def dispatch(self, handle: EventHandle) -> None:
         """Let an event happen."""
         process = handle.process
         if handle._cancelled or (process is not None and not process.alive):
             return
         if process is not None and process.paused_until > self.now:
-            process.held.append(handle)
+            process.deferred_events.append(handle)
             return
-        self.events += 1
+        self.event_count += 1
         if process is None:
             handle._callback(*handle._args)
             return
-        # `with_loop`, and below `without_loop`: written out, as everything passes here.
-        self.current = process
+        # `enter_process_context`, and below `exit_process_context`: written out, as everything passes here.
+        self.current_process = process
         _set_running_loop(process.loop)
         try:
             if handle._context is None:
@@ -151,21 +151,21 @@ class World:
             else:
                 handle._context.run(handle._callback, *handle._args)
         except Exception as error:
-            process.loop.report(f"an exception in a callback: {error!r}", error)
+            process.loop.report_failure(f"an exception in a callback: {error!r}", error)
         finally:
-            self.current = None
+            self.current_process = None
             _set_running_loop(None)
         if process.alive:
-            self.after_turn(process)
+            self.after_event(process)
 
 
-def with_loop(process: Process, world: World) -> None:
+def enter_process_context(process: SimProcess, scheduler: EventScheduler) -> None:
     """What runs from here on is code of ``process``."""
-    world.current = process
+    scheduler.current_process = process
     _set_running_loop(process.loop)
 
 
-def without_loop(world: World) -> None:
+def exit_process_context(scheduler: EventScheduler) -> None:
     """What runs from here on is code of nobody."""
-    world.current = None
+    scheduler.current_process = None
     _set_running_loop(None)

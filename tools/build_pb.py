@@ -14,20 +14,20 @@ from pathlib import Path
 from grpc_tools import protoc
 
 ROOT = Path(__file__).resolve().parent.parent
-PROTO = ROOT / "proto"
-PB = ROOT / "src" / "kvorum" / "common" / "pb"
-IMPORT = re.compile(r"^import (\w+)_pb2 as", re.MULTILINE)
-FROM_IMPORT = re.compile(r"^from (\w+)_pb2 import", re.MULTILINE)
+PROTO_DIR = ROOT / "proto"
+OUTPUT_DIR = ROOT / "src" / "kvorum" / "common" / "pb"
+IMPORT_PATTERN = re.compile(r"^import (\w+)_pb2 as", re.MULTILINE)
+FROM_IMPORT_PATTERN = re.compile(r"^from (\w+)_pb2 import", re.MULTILINE)
 
 
 def main() -> int:
-    sources = sorted(p.name for p in PROTO.glob("*.proto"))
+    sources = sorted(p.name for p in PROTO_DIR.glob("*.proto"))
     with tempfile.TemporaryDirectory() as tmp:
         status = protoc.main(
             [
                 "protoc",
-                f"-I{PROTO}",
-                f"--descriptor_set_out={PB / 'descriptors.binpb'}",
+                f"-I{PROTO_DIR}",
+                f"--descriptor_set_out={OUTPUT_DIR / 'descriptors.binpb'}",
                 f"--plugin=protoc-gen-mypy={Path(sys.executable).parent / 'protoc-gen-mypy'}",
                 f"--mypy_out=quiet:{tmp}",
                 *sources,
@@ -37,11 +37,11 @@ def main() -> int:
             return int(status)
         for stub in sorted(Path(tmp).glob("*_pb2.pyi")):
             name = stub.name.removesuffix("_pb2.pyi")
-            text = IMPORT.sub(r"import kvorum.common.pb.\1 as", stub.read_text())
-            (PB / f"{name}.pyi").write_text(
-                FROM_IMPORT.sub(r"from kvorum.common.pb.\1 import", text)
+            text = IMPORT_PATTERN.sub(r"import kvorum.common.pb.\1 as", stub.read_text())
+            (OUTPUT_DIR / f"{name}.pyi").write_text(
+                FROM_IMPORT_PATTERN.sub(r"from kvorum.common.pb.\1 import", text)
             )
-            module = PB / f"{name}.py"
+            module = OUTPUT_DIR / f"{name}.py"
             if not module.exists():
                 print(f"{module} is missing: add it by the pattern of its neighbours")
                 return 1

@@ -8,14 +8,16 @@ from typing import Any, Final
 
 from griffe import Extension, Object
 
-CODE: Final = re.compile(r"(?:^:|(?<=:)):\n\n((?: {4}.*\n?|\n)+)", re.MULTILINE)
+LITERAL_BLOCK_PATTERN: Final = re.compile(r"(?:^:|(?<=:)):\n\n((?: {4}.*\n?|\n)+)", re.MULTILINE)
 
 
-class Docstrings(Extension):  # type: ignore[misc]
+class MarkdownCodeBlockExtension(Extension):  # type: ignore[misc]
     def on_object(self, *, obj: Object, **_: Any) -> None:
         if obj.docstring is not None:
-            obj.docstring.value = CODE.sub(_fenced, obj.docstring.value)
+            obj.docstring.value = LITERAL_BLOCK_PATTERN.sub(
+                _to_fenced_code_block, obj.docstring.value
+            )
 
 
-def _fenced(code: re.Match[str]) -> str:
-    return f"\n\n```python\n{dedent(code[1]).strip()}\n```\n\n"
+def _to_fenced_code_block(match: re.Match[str]) -> str:
+    return f"\n\n```python\n{dedent(match[1]).strip()}\n```\n\n"

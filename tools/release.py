@@ -28,185 +28,231 @@ from runpy import run_path
 from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[1]
-DIST: Final = ROOT / "dist"
-WORK: Final = ROOT / "build" / "release"
-LOCK: Final = ROOT / "requirements.lock"
+DIST_DIR: Final = ROOT / "dist"
+WORK_DIR: Final = ROOT / "build" / "release"
+LOCK_FILE: Final = ROOT / "requirements.lock"
 VERSION: Final[str] = run_path(str(ROOT / "src" / "kvorum" / "version.py"))["VERSION"]
-CLIENT: Final = DIST / f"kvorum-{VERSION}-py3-none-any.whl"
-SERVER: Final = DIST / f"kvorum_server-{VERSION}-py3-none-any.whl"
-SERVER_SDIST: Final = DIST / f"kvorum_server-{VERSION}.tar.gz"
-ETCD3: Final = DIST / f"kvorum_etcd3-{VERSION}-py3-none-any.whl"
+CLIENT_WHEEL: Final = DIST_DIR / f"kvorum-{VERSION}-py3-none-any.whl"
+SERVER_WHEEL: Final = DIST_DIR / f"kvorum_server-{VERSION}-py3-none-any.whl"
+SERVER_SDIST: Final = DIST_DIR / f"kvorum_server-{VERSION}.tar.gz"
+ETCD3_WHEEL: Final = DIST_DIR / f"kvorum_etcd3-{VERSION}-py3-none-any.whl"
 
-BEFORE_THE_FIRST_RELEASE: Final = "7dce4d9c"
+FALLBACK_UPGRADE_COMMIT: Final = "7dce4d9c"
 """The commit that the upgrade test starts from as long as no release is tagged."""
-CLIENT_DEPENDENCIES: Final = 3
-CLIENT_BYTES: Final = 5_000_000
+MAX_CLIENT_DEPENDENCIES: Final = 3
+MAX_CLIENT_BYTES: Final = 5_000_000
 """The most that installing the client may add, including dependencies and bytecode."""
 
-INHERITED: Final = ("PYTHONPATH", "KVORUM_PLAIN", "KVORUM_COMPILE", "MAKEFLAGS", "MAKELEVEL")
+EXCLUDED_ENV_VARS: Final = (
+    "PYTHONPATH",
+    "KVORUM_PLAIN",
+    "KVORUM_COMPILE",
+    "MAKEFLAGS",
+    "MAKELEVEL",
+)
 """Variables of the caller that would change what is built or tested."""
 
 
-def version() -> None:
+def check_version() -> None:
     """Check that the tag, if there is one, names this version."""
-    tags = git("tag", "--points-at=HEAD", "--list", "v*").split()
+    tags = run_git("tag", "--points-at=HEAD", "--list", "v*").split()
     if os.environ.get("GITHUB_REF_TYPE") == "tag":
         tags = [os.environ["GITHUB_REF_NAME"]]
     require(not tags or f"v{VERSION}" in tags, f"The version is {VERSION}, but the tag is {tags}.")
     require(VERSION in (ROOT / "CHANGELOG.md").read_text(), f"CHANGELOG.md lacks {VERSION}.")
-    changed = git("status", "--porcelain")
+    changed = run_git("status", "--porcelain")
     require(not (tags and changed), f"These files differ from the tag:\n{changed}")
     print(f"Version {VERSION}, {'tagged' if tags else 'not tagged'}.")
 
 
-def build() -> None:
+def build_distributions() -> None:
     """Build the sdists, and the pure Python wheels from them."""
-    build_pure(copy_sources(empty(WORK / "sources")), empty(DIST))
+    build_sdists_and_pure_wheels(
+        copy_sources(make_empty_dir(WORK_DIR / "sources")), make_empty_dir(DIST_DIR)
+    )
 
 
-def compile_here() -> None:
+def build_native_wheel() -> None:
     """Build the compiled wheel for this machine."""
-    build_compiled(empty(WORK / "compiled"), DIST)
+    build_compiled_wheel(make_empty_dir(WORK_DIR / "compiled"), DIST_DIR)
 
 
-def check() -> None:
+def check_distributions() -> None:
     """Check the metadata, and that each source file is in exactly one distribution."""
-    run(tool("twine"), "check", "--strict", *DIST.glob("*.whl"), *DIST.glob("*.tar.gz"))
-    sources = {path.relative_to("src").as_posix() for path in listed("src/kvorum")}
-    client = package_files(CLIENT)
-    for wheel in sorted(DIST.glob("kvorum_server-*.whl")):
-        server = package_files(wheel)
+    run_command(
+        ensure_tool("twine"),
+        "check",
+        "--strict",
+        *DIST_DIR.glob("*.whl"),
+        *DIST_DIR.glob("*.tar.gz"),
+    )
+    sources = {path.relative_to("src").as_posix() for path in list_project_files("src/kvorum")}
+    client = list_wheel_files(CLIENT_WHEEL)
+    for wheel in sorted(DIST_DIR.glob("kvorum_server-*.whl")):
+        server = list_wheel_files(wheel)
         require(not client & server, f"Also in {wheel.name}: {sorted(client & server)}")
         compiled = {name for name in server if name.endswith(".so")}
-        require(bool(compiled) == (wheel != SERVER), f"{wheel.name} has {len(compiled)} .so files.")
-        wrong = (client | server) ^ (sources | compiled | {"kvorum/_server.txt"})
-        require(not wrong, f"Missing or unexpected in the client or {wheel.name}: {sorted(wrong)}")
-    sources = {path.relative_to("compat/src").as_posix() for path in listed("compat/src")}
-    wrong = package_files(ETCD3) ^ sources
-    require(not wrong, f"Missing or unexpected in {ETCD3.name}: {sorted(wrong)}")
-    with zipfile.ZipFile(CLIENT) as wheel:
+        require(
+            bool(compiled) == (wheel != SERVER_WHEEL),
+            f"{wheel.name} has {len(compiled)} .so files.",
+        )
+        mismatched = (client | server) ^ (sources | compiled | {"kvorum/_server.txt"})
+        require(
+            not mismatched,
+            f"Missing or unexpected in the client or {wheel.name}: {sorted(mismatched)}",
+        )
+    sources = {
+        path.relative_to("compat/src").as_posix() for path in list_project_files("compat/src")
+    }
+    mismatched = list_wheel_files(ETCD3_WHEEL) ^ sources
+    require(not mismatched, f"Missing or unexpected in {ETCD3_WHEEL.name}: {sorted(mismatched)}")
+    with zipfile.ZipFile(CLIENT_WHEEL) as wheel:
         metadata = wheel.read(f"kvorum-{VERSION}.dist-info/METADATA").decode()
     pin = f"Requires-Dist: kvorum-server=={VERSION};"
-    require(pin in metadata, f"{CLIENT.name} does not require the server of its own version.")
+    require(pin in metadata, f"{CLIENT_WHEEL.name} does not require the server of its own version.")
 
 
-def install() -> None:
+def check_installation() -> None:
     """Check the client's size, that etcd3 needs no server, and that sdists need no type checker."""
-    [site] = installed("client", "kvorum").glob("lib/*/site-packages")
-    others = sorted(path.stem for path in site.glob("*.dist-info") if "kvorum" not in path.name)
-    size = sum(path.stat().st_size for path in site.rglob("*") if path.is_file())
-    print(f"The client takes {size / 1e6:.1f} MB, with {', '.join(others)}.")
-    require(len(others) <= CLIENT_DEPENDENCIES and size <= CLIENT_BYTES, "That is too much.")
-    run(installed("etcd3", "kvorum-etcd3") / "bin" / "python", "-c", "import etcd3")
+    [site_packages] = install_in_new_venv("client", "kvorum").glob("lib/*/site-packages")
+    dependencies = sorted(
+        path.stem for path in site_packages.glob("*.dist-info") if "kvorum" not in path.name
+    )
+    size = sum(path.stat().st_size for path in site_packages.rglob("*") if path.is_file())
+    print(f"The client takes {size / 1e6:.1f} MB, with {', '.join(dependencies)}.")
+    require(
+        len(dependencies) <= MAX_CLIENT_DEPENDENCIES and size <= MAX_CLIENT_BYTES,
+        "That is too much.",
+    )
+    run_command(
+        install_in_new_venv("etcd3", "kvorum-etcd3") / "bin" / "python", "-c", "import etcd3"
+    )
 
-    place = environment("from-source")
-    forbidden = place / "constraints.txt"
-    forbidden.write_text("mypy<0\n")  # no version matches, so pip fails if anything requires mypy
-    constraints = (f"--constraint={forbidden}", f"--build-constraint={forbidden}")
-    sdists = DIST.glob("*.tar.gz")
-    pip(place, "install", "--no-cache-dir", *constraints, f"--constraint={LOCK}", *sdists)
-    run(place / "bin" / "kvorum", "--version")
+    venv = create_venv("from-source")
+    constraints_file = venv / "constraints.txt"
+    constraints_file.write_text(
+        "mypy<0\n"
+    )  # no version matches, so pip fails if anything requires mypy
+    constraints = (f"--constraint={constraints_file}", f"--build-constraint={constraints_file}")
+    sdists = DIST_DIR.glob("*.tar.gz")
+    run_pip(venv, "install", "--no-cache-dir", *constraints, f"--constraint={LOCK_FILE}", *sdists)
+    run_command(venv / "bin" / "kvorum", "--version")
 
 
-def sbom() -> None:
+def write_sboms() -> None:
     """Write a CycloneDX bill of materials for each distribution, with the locked dependencies."""
     for name in ("kvorum", "kvorum-server", "kvorum-etcd3"):
         requirement = "kvorum[server]" if name == "kvorum-server" else name
-        path = DIST / f"{name.replace('-', '_')}-{VERSION}.cdx.json"
+        path = DIST_DIR / f"{name.replace('-', '_')}-{VERSION}.cdx.json"
         options = ("--output-reproducible", f"--output-file={path}")
-        run(tool("cyclonedx-py"), "environment", *options, installed("sbom", requirement))
+        run_command(
+            ensure_tool("cyclonedx-py"),
+            "environment",
+            *options,
+            install_in_new_venv("sbom", requirement),
+        )
         # The tool can only take the subject from a pyproject.toml with a static version.
-        bill = json.loads(path.read_text())
-        [subject] = (one for one in bill["components"] if one["name"] == name)
-        bill["components"].remove(subject)
-        bill["metadata"]["component"] = subject
-        path.write_text(json.dumps(bill, indent=2, sort_keys=True) + "\n")
-        print(f"{path.name} lists {len(bill['components'])} dependencies.")
+        sbom = json.loads(path.read_text())
+        [subject] = (component for component in sbom["components"] if component["name"] == name)
+        sbom["components"].remove(subject)
+        sbom["metadata"]["component"] = subject
+        path.write_text(json.dumps(sbom, indent=2, sort_keys=True) + "\n")
+        print(f"{path.name} lists {len(sbom['components'])} dependencies.")
 
 
-def reproduce() -> None:
+def check_pure_build_reproducible() -> None:
     """Build the sdists and pure wheels again in another directory, and compare them."""
-    with elsewhere() as (sources, output):
-        build_pure(copy_sources(sources), output)
-        compare(output.iterdir())
+    with temporary_rebuild_dirs() as (sources, output):
+        build_sdists_and_pure_wheels(copy_sources(sources), output)
+        compare_with_dist(output.iterdir())
 
 
-def recompile() -> None:
+def check_compiled_build_reproducible() -> None:
     """Build the compiled wheel again in another directory, and compare it."""
-    with elsewhere() as (sources, output):
-        compare([build_compiled(sources, output)])
+    with temporary_rebuild_dirs() as (sources, output):
+        compare_with_dist([build_compiled_wheel(sources, output)])
 
 
-def client() -> None:
+def run_client_tests() -> None:
     """Test the client against a real etcd, with only the client's wheel installed."""
-    python = with_pytest("portable", CLIENT)
-    with etcd() as endpoint:
-        run(python, "-m", "pytest", "tests/e2e/portable", ETCDCTL_ENDPOINTS=endpoint)
+    python = create_pytest_venv("portable", CLIENT_WHEEL)
+    with run_etcd() as endpoint:
+        run_command(python, "-m", "pytest", "tests/e2e/portable", ETCDCTL_ENDPOINTS=endpoint)
 
 
-def macos() -> None:
+def run_macos_tests() -> None:
     """Test the pure server wheel on macOS. On Linux, the tests simulate macOS."""
     options = ("--noconftest", "--override-ini=addopts=--import-mode=importlib")
-    run(with_pytest("macos", CLIENT, SERVER), "-m", "pytest", *options, "tests/e2e/macos")
+    run_command(
+        create_pytest_venv("macos", CLIENT_WHEEL, SERVER_WHEEL),
+        "-m",
+        "pytest",
+        *options,
+        "tests/e2e/macos",
+    )
 
 
-def upgrade() -> None:
+def run_upgrade_test() -> None:
     """Upgrade a cluster from the previous release (or UPGRADE_FROM) to this one, and back."""
-    tags = git("tag", "--list", "v*", "--merged=HEAD", "--no-contains=HEAD", "--sort=creatordate")
-    earlier = os.environ.get("UPGRADE_FROM") or [BEFORE_THE_FIRST_RELEASE, *tags.split()][-1]
-    print(f"Upgrading from {earlier}.")
-    folder = empty(WORK / "earlier")
-    git("archive", f"--output={folder / 'sources.tar'}", earlier)
-    shutil.unpack_archive(folder / "sources.tar", folder / "sources")
-    build_pure(folder / "sources", folder / "dist")
-    options = ("-s", "--upgrade-wheels", folder / "dist", DIST)
-    python = for_tests("upgrade") / "bin" / "python"
-    run(python, "-m", "pytest", "tests/e2e/upgrade/test_upgrade.py", *options, KVORUM_PLAIN="")
+    tags = run_git(
+        "tag", "--list", "v*", "--merged=HEAD", "--no-contains=HEAD", "--sort=creatordate"
+    )
+    previous = os.environ.get("UPGRADE_FROM") or [FALLBACK_UPGRADE_COMMIT, *tags.split()][-1]
+    print(f"Upgrading from {previous}.")
+    directory = make_empty_dir(WORK_DIR / "earlier")
+    run_git("archive", f"--output={directory / 'sources.tar'}", previous)
+    shutil.unpack_archive(directory / "sources.tar", directory / "sources")
+    build_sdists_and_pure_wheels(directory / "sources", directory / "dist")
+    options = ("-s", "--upgrade-wheels", directory / "dist", DIST_DIR)
+    python = create_test_venv("upgrade") / "bin" / "python"
+    run_command(
+        python, "-m", "pytest", "tests/e2e/upgrade/test_upgrade.py", *options, KVORUM_PLAIN=""
+    )
 
 
-def suite() -> None:
+def run_test_suite() -> None:
     """Run the complete test suite against the installed wheels, with the compiled modules."""
-    run(ROOT / ".ci" / "run", INSTALLED=str(for_tests("suite").relative_to(ROOT)))
+    run_command(ROOT / ".ci" / "run", INSTALLED=str(create_test_venv("suite").relative_to(ROOT)))
 
 
-def cibuildwheel() -> None:
+def run_cibuildwheel() -> None:
     """Build the compiled wheels for this processor in containers, and one of them twice."""
-    command = (tool("cibuildwheel"), SERVER_SDIST)
+    command = (ensure_tool("cibuildwheel"), SERVER_SDIST)
     # The wheel's test needs the client, which is not on PyPI yet. /host is this machine's root.
-    settings = {"CIBW_BEFORE_TEST": f"pip install /host{CLIENT}", **reproducible()}
-    run(*command, f"--output-dir={DIST}", **settings)
-    first = output_of(*command, "--print-build-identifiers").split()[0]
-    with elsewhere() as (_, output):
-        run(*command, f"--only={first}", f"--output-dir={output}", **settings)
-        compare(output.iterdir())
+    env = {"CIBW_BEFORE_TEST": f"pip install /host{CLIENT_WHEEL}", **get_reproducible_build_env()}
+    run_command(*command, f"--output-dir={DIST_DIR}", **env)
+    first = capture_output(*command, "--print-build-identifiers").split()[0]
+    with temporary_rebuild_dirs() as (_, output):
+        run_command(*command, f"--only={first}", f"--output-dir={output}", **env)
+        compare_with_dist(output.iterdir())
 
 
-def image() -> None:
+def build_container_image() -> None:
     """Build the container image, check that it runs compiled, and save it as dist/image.tar."""
-    run("docker", "build", "--file=deploy/Containerfile", "--tag=kvorum", ".")
-    run("docker", "run", "--rm", "kvorum", "--version")
+    run_command("docker", "build", "--file=deploy/Containerfile", "--tag=kvorum", ".")
+    run_command("docker", "run", "--rm", "kvorum", "--version")
     is_compiled = "from kvorum.compiled import in_use; assert in_use()"
-    run("docker", "run", "--rm", "--entrypoint=python", "kvorum", "-c", is_compiled)
-    DIST.mkdir(exist_ok=True)
-    run("docker", "save", f"--output={DIST / 'image.tar'}", "kvorum")
+    run_command("docker", "run", "--rm", "--entrypoint=python", "kvorum", "-c", is_compiled)
+    DIST_DIR.mkdir(exist_ok=True)
+    run_command("docker", "save", f"--output={DIST_DIR / 'image.tar'}", "kvorum")
 
 
-LOCAL: Final = {
-    "version": version,
-    "build": build,
-    "compile": compile_here,
-    "check": check,
-    "install": install,
-    "sbom": sbom,
-    "reproduce": reproduce,
-    "recompile": recompile,
-    "client": client,
-    "macos": macos,
-    "upgrade": upgrade,
-    "suite": suite,
+LOCAL_STEPS: Final = {
+    "version": check_version,
+    "build": build_distributions,
+    "compile": build_native_wheel,
+    "check": check_distributions,
+    "install": check_installation,
+    "sbom": write_sboms,
+    "reproduce": check_pure_build_reproducible,
+    "recompile": check_compiled_build_reproducible,
+    "client": run_client_tests,
+    "macos": run_macos_tests,
+    "upgrade": run_upgrade_test,
+    "suite": run_test_suite,
 }
-STEPS: Final = LOCAL | {"cibuildwheel": cibuildwheel, "image": image}
-ONLY_IN_THE_WORKFLOW: Final = {
+STEPS: Final = LOCAL_STEPS | {"cibuildwheel": run_cibuildwheel, "image": build_container_image}
+WORKFLOW_ONLY_JOBS: Final = {
     "wheels": "compile for glibc and musl, on x86-64 and ARM (needs a container engine)",
     "image": "build the container image (needs a container engine)",
     "client": "test the client on Windows and macOS, and with other Python versions",
@@ -225,63 +271,70 @@ ONLY_IN_THE_WORKFLOW: Final = {
 # Building
 
 
-def listed(*folders: str) -> list[Path]:
+def list_project_files(*directories: str) -> list[Path]:
     """Return the project's files that git does not ignore, relative to the root."""
-    names = git("ls-files", "-z", "--cached", "--others", "--exclude-standard", *folders)
+    names = run_git("ls-files", "-z", "--cached", "--others", "--exclude-standard", *directories)
     return [Path(name) for name in names.split("\0") if name and os.path.lexists(ROOT / name)]
 
 
 def copy_sources(target: Path) -> Path:
     """Copy the project without the results of earlier builds, which setuptools would include."""
-    for path in listed():
+    for path in list_project_files():
         (target / path).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(ROOT / path, target / path, follow_symlinks=False)
     return target
 
 
-def reproducible() -> dict[str, str]:
+def get_reproducible_build_env() -> dict[str, str]:
     """Return the variables that keep the current time and the order of sets out of a build."""
-    epoch = os.environ.get("SOURCE_DATE_EPOCH") or git("log", "-1", "--format=%ct").strip()
+    epoch = os.environ.get("SOURCE_DATE_EPOCH") or run_git("log", "-1", "--format=%ct").strip()
     return {"SOURCE_DATE_EPOCH": epoch, "PYTHONHASHSEED": "0"}
 
 
-def build_pure(sources: Path, output: Path) -> None:
+def build_sdists_and_pure_wheels(sources: Path, output: Path) -> None:
     for project in (sources, sources / "server", sources / "compat"):
         if (project / "pyproject.toml").exists():  # there was only the first before 1.0
             run_build("--sdist", project, output)
     for sdist in sorted(output.glob("*.tar.gz")):
-        normalize(sdist)
-        run_build("--wheel", unpacked(sdist, sources / "build"), output)
+        normalize_sdist(sdist)
+        run_build("--wheel", unpack_sdist(sdist, sources / "build"), output)
 
 
-def build_compiled(folder: Path, output: Path) -> Path:
+def build_compiled_wheel(directory: Path, output: Path) -> Path:
     """Compile the server's sdist, and tag the wheel with the oldest glibc that it works with."""
-    run_build("--wheel", unpacked(SERVER_SDIST, folder), folder, KVORUM_COMPILE="1")
-    [wheel] = folder.glob("*.whl")
-    auditwheel = tool("auditwheel")
+    run_build("--wheel", unpack_sdist(SERVER_SDIST, directory), directory, KVORUM_COMPILE="1")
+    [wheel] = directory.glob("*.whl")
+    auditwheel = ensure_tool("auditwheel")
     path = f"{auditwheel.parent}{os.pathsep}{os.environ['PATH']}"  # for patchelf
-    run(
-        auditwheel, "repair", f"--wheel-dir={folder / 'tagged'}", wheel, PATH=path, **reproducible()
+    run_command(
+        auditwheel,
+        "repair",
+        f"--wheel-dir={directory / 'tagged'}",
+        wheel,
+        PATH=path,
+        **get_reproducible_build_env(),
     )
-    [tagged] = (folder / "tagged").iterdir()
+    [tagged] = (directory / "tagged").iterdir()
     return Path(shutil.copyfile(tagged, output / tagged.name))
 
 
-def run_build(kind: str, project: Path, output: Path, **settings: str) -> None:
-    options = ("-qq", kind, f"--outdir={output}", f"--dependency-constraints-txt={LOCK}")
-    run(tool("pyproject-build"), *options, project, **reproducible(), **settings)
+def run_build(kind: str, project: Path, output: Path, **env: str) -> None:
+    options = ("-qq", kind, f"--outdir={output}", f"--dependency-constraints-txt={LOCK_FILE}")
+    run_command(
+        ensure_tool("pyproject-build"), *options, project, **get_reproducible_build_env(), **env
+    )
 
 
-def unpacked(sdist: Path, folder: Path) -> Path:
-    shutil.unpack_archive(sdist, folder)
-    return folder / sdist.name.removesuffix(".tar.gz")
+def unpack_sdist(sdist: Path, directory: Path) -> Path:
+    shutil.unpack_archive(sdist, directory)
+    return directory / sdist.name.removesuffix(".tar.gz")
 
 
-def normalize(sdist: Path) -> None:
+def normalize_sdist(sdist: Path) -> None:
     """Remove the times, owners and permissions of this machine, which setuptools records."""
-    epoch = int(reproducible()["SOURCE_DATE_EPOCH"])
-    plain = io.BytesIO()
-    with tarfile.open(sdist) as old, tarfile.open(fileobj=plain, mode="w") as new:
+    epoch = int(get_reproducible_build_env()["SOURCE_DATE_EPOCH"])
+    buffer = io.BytesIO()
+    with tarfile.open(sdist) as old, tarfile.open(fileobj=buffer, mode="w") as new:
         for member in sorted(old.getmembers(), key=lambda member: member.name):
             if not member.isdir():
                 content = old.extractfile(member)
@@ -290,31 +343,31 @@ def normalize(sdist: Path) -> None:
                 entry = tarfile.TarInfo(member.name)
                 entry.size, entry.mtime = len(data), epoch
                 new.addfile(entry, io.BytesIO(data))
-    with sdist.open("wb") as file, gzip.GzipFile("", "wb", fileobj=file, mtime=epoch) as packed:
-        packed.write(plain.getvalue())
+    with sdist.open("wb") as file, gzip.GzipFile("", "wb", fileobj=file, mtime=epoch) as compressed:
+        compressed.write(buffer.getvalue())
 
 
 @contextmanager
-def elsewhere() -> Iterator[tuple[Path, Path]]:
+def temporary_rebuild_dirs() -> Iterator[tuple[Path, Path]]:
     """Yield directories for the sources and results of a second build, with another umask."""
     umask = os.umask(0o077)
     try:
-        with tempfile.TemporaryDirectory() as folder:
-            yield empty(Path(folder, "again")), empty(Path(folder, "dist"))
+        with tempfile.TemporaryDirectory() as directory:
+            yield make_empty_dir(Path(directory, "again")), make_empty_dir(Path(directory, "dist"))
     finally:
         os.umask(umask)
 
 
-def compare(rebuilt: Iterable[Path]) -> None:
+def compare_with_dist(rebuilt: Iterable[Path]) -> None:
     for path in sorted(rebuilt):
         data = path.read_bytes()
-        if data != (DIST / path.name).read_bytes():
-            kept = shutil.copy(path, empty(WORK / "different"))
-            raise SystemExit(f"The second build, {kept}, differs from the one in dist/.")
+        if data != (DIST_DIR / path.name).read_bytes():
+            saved = shutil.copy(path, make_empty_dir(WORK_DIR / "different"))
+            raise SystemExit(f"The second build, {saved}, differs from the one in dist/.")
         print(hashlib.sha256(data).hexdigest(), path.name)
 
 
-def package_files(wheel: Path) -> set[str]:
+def list_wheel_files(wheel: Path) -> set[str]:
     with zipfile.ZipFile(wheel) as archive:
         names = archive.namelist()
     return {name for name in names if ".dist-info/" not in name and not name.endswith("/")}
@@ -323,63 +376,72 @@ def package_files(wheel: Path) -> set[str]:
 # Environments
 
 
-def environment(name: str, *, with_pip: bool = False) -> Path:
-    place = empty(WORK / "environments" / name)
-    run(sys.executable, "-m", "venv", *(() if with_pip else ["--without-pip"]), place)
-    return place
+def create_venv(name: str, *, with_pip: bool = False) -> Path:
+    venv = make_empty_dir(WORK_DIR / "environments" / name)
+    run_command(sys.executable, "-m", "venv", *(() if with_pip else ["--without-pip"]), venv)
+    return venv
 
 
-def tool(name: str) -> Path:
+def ensure_tool(name: str) -> Path:
     """Return the path of a release tool. Install the tools if they are missing or outdated."""
-    place, lock = WORK / "environments" / "tools", ROOT / "tools" / "release.lock"
-    if not (place / lock.name).exists() or (place / lock.name).read_text() != lock.read_text():
-        environment("tools", with_pip=True)
-        run(place / "bin" / "pip", "install", "--quiet", f"--requirement={lock}")
-        shutil.copyfile(lock, place / lock.name)
-    return place / "bin" / name
+    venv, lock = WORK_DIR / "environments" / "tools", ROOT / "tools" / "release.lock"
+    if not (venv / lock.name).exists() or (venv / lock.name).read_text() != lock.read_text():
+        create_venv("tools", with_pip=True)
+        run_command(venv / "bin" / "pip", "install", "--quiet", f"--requirement={lock}")
+        shutil.copyfile(lock, venv / lock.name)
+    return venv / "bin" / name
 
 
-def pip(place: Path, command: str, *arguments: str | Path) -> None:
-    run(tool("pip"), f"--python={place}", command, "--quiet", *arguments)
+def run_pip(venv: Path, command: str, *arguments: str | Path) -> None:
+    run_command(ensure_tool("pip"), f"--python={venv}", command, "--quiet", *arguments)
 
 
-def installed(name: str, requirement: str, *, with_pip: bool = False) -> Path:
+def install_in_new_venv(name: str, requirement: str, *, with_pip: bool = False) -> Path:
     """Install Kvorum by name into a new environment, so that pip chooses among the wheels in dist/
     as it would on PyPI. Only the dependencies come from the index."""
-    place, packages = environment(name, with_pip=with_pip), empty(WORK / "packages")
-    pip(place, "download", f"--dest={packages}", f"--constraint={LOCK}", CLIENT, SERVER)
-    links = (f"--find-links={packages}", f"--find-links={DIST}")
-    pip(place, "install", "--no-index", *links, f"{requirement}=={VERSION}")
-    return place
+    venv, packages = create_venv(name, with_pip=with_pip), make_empty_dir(WORK_DIR / "packages")
+    run_pip(
+        venv,
+        "download",
+        f"--dest={packages}",
+        f"--constraint={LOCK_FILE}",
+        CLIENT_WHEEL,
+        SERVER_WHEEL,
+    )
+    links = (f"--find-links={packages}", f"--find-links={DIST_DIR}")
+    run_pip(venv, "install", "--no-index", *links, f"{requirement}=={VERSION}")
+    return venv
 
 
-def for_tests(name: str) -> Path:
-    place = installed(name, "kvorum[server]", with_pip=True)
-    pip(place, "install", f"--requirement={LOCK}", ETCD3)
-    return place
+def create_test_venv(name: str) -> Path:
+    venv = install_in_new_venv(name, "kvorum[server]", with_pip=True)
+    run_pip(venv, "install", f"--requirement={LOCK_FILE}", ETCD3_WHEEL)
+    return venv
 
 
-def with_pytest(name: str, *wheels: Path) -> Path:
+def create_pytest_venv(name: str, *wheels: Path) -> Path:
     """Return the Python of a new environment with these wheels. This works on all platforms."""
-    place = environment(name, with_pip=True)
-    python = place / ("Scripts/python.exe" if os.name == "nt" else "bin/python")
+    venv = create_venv(name, with_pip=True)
+    python = venv / ("Scripts/python.exe" if os.name == "nt" else "bin/python")
     packages = (*wheels, "pytest", "pytest-asyncio", "pytest-timeout")
-    run(python, "-m", "pip", "install", "--quiet", f"--constraint={LOCK}", *packages)
+    run_command(python, "-m", "pip", "install", "--quiet", f"--constraint={LOCK_FILE}", *packages)
     return python
 
 
 @contextmanager
-def etcd() -> Iterator[str]:
+def run_etcd() -> Iterator[str]:
     """Run etcd 3.7, and yield its endpoint. Go builds it, unless KVORUM_ETCD37 names a binary."""
-    folder = empty(WORK / "etcd")
-    program = os.environ.get("KVORUM_ETCD37") or folder / "etcd.exe"  # the suffix is for Windows
-    if not Path(program).exists():
-        run("go", "build", "-C", ROOT / "tests/interop/etcd37", "-trimpath", "-o", program, ".")
+    directory = make_empty_dir(WORK_DIR / "etcd")
+    binary = os.environ.get("KVORUM_ETCD37") or directory / "etcd.exe"  # the suffix is for Windows
+    if not Path(binary).exists():
+        run_command(
+            "go", "build", "-C", ROOT / "tests/interop/etcd37", "-trimpath", "-o", binary, "."
+        )
     with socket.create_server(("127.0.0.1", 0)) as probe:
         endpoint = f"127.0.0.1:{probe.getsockname()[1]}"
     urls = (f"--{kind}-client-urls=http://{endpoint}" for kind in ("listen", "advertise"))
-    command = [program, *urls, "--listen-peer-urls=http://127.0.0.1:0", "--log-level=error"]
-    with subprocess.Popen(command, cwd=folder) as process:
+    command = [binary, *urls, "--listen-peer-urls=http://127.0.0.1:0", "--log-level=error"]
+    with subprocess.Popen(command, cwd=directory) as process:
         try:
             yield endpoint  # the client waits until it is ready
         finally:
@@ -389,29 +451,29 @@ def etcd() -> Iterator[str]:
 # Running
 
 
-def run(*command: str | Path, **settings: str) -> None:
-    variables = {name: value for name, value in os.environ.items() if name not in INHERITED}
+def run_command(*command: str | Path, **env: str) -> None:
+    variables = {name: value for name, value in os.environ.items() if name not in EXCLUDED_ENV_VARS}
     umask = -1 if os.name == "nt" else 0o022  # wheels record the permissions of their files
-    subprocess.run(command, cwd=ROOT, env=variables | settings, umask=umask, check=True)
+    subprocess.run(command, cwd=ROOT, env=variables | env, umask=umask, check=True)
 
 
-def output_of(*command: str | Path) -> str:
+def capture_output(*command: str | Path) -> str:
     return subprocess.check_output(command, cwd=ROOT, text=True)
 
 
-def git(*arguments: str) -> str:
-    return output_of("git", *arguments)
+def run_git(*arguments: str) -> str:
+    return capture_output("git", *arguments)
 
 
-def empty(folder: Path) -> Path:
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir(parents=True)
-    return folder
+def make_empty_dir(directory: Path) -> Path:
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir(parents=True)
+    return directory
 
 
-def require(condition: bool, otherwise: str) -> None:
+def require(condition: bool, message: str) -> None:
     if not condition:
-        raise SystemExit(otherwise)
+        raise SystemExit(message)
 
 
 def main() -> None:
@@ -422,13 +484,13 @@ def main() -> None:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("steps", nargs="*", metavar="STEP")
-    chosen = parser.parse_args().steps
-    if unknown := [name for name in chosen if name not in STEPS]:
+    selected = parser.parse_args().steps
+    if unknown := [name for name in selected if name not in STEPS]:
         parser.error(f"there is no step {unknown[0]}; choose from {', '.join(STEPS)}")
-    for name in chosen or LOCAL:
+    for name in selected or LOCAL_STEPS:
         print(f"== {name}: {STEPS[name].__doc__}")
         needs_files = name not in ("version", "build", "image")
-        require(CLIENT.exists() or not needs_files, "Run the step `build` first.")
+        require(CLIENT_WHEEL.exists() or not needs_files, "Run the step `build` first.")
         start = time.monotonic()
         try:
             STEPS[name]()
@@ -438,10 +500,10 @@ def main() -> None:
         except FileNotFoundError as error:
             raise SystemExit(f"The step `{name}` needs {error.filename}.") from None
         print(f"== {name} passed in {time.monotonic() - start:.0f} s\n")
-    if not chosen:
+    if not selected:
         print("The files are in dist/. These jobs only run in the release workflow:")
-        for job, what in ONLY_IN_THE_WORKFLOW.items():
-            print(f"  {job:16}{what}")
+        for job, description in WORKFLOW_ONLY_JOBS.items():
+            print(f"  {job:16}{description}")
 
 
 if __name__ == "__main__":

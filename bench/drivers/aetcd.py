@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator
 
 import aetcd
 
-from bench.drivers.work import Async, Pair, run_async
+from bench.drivers.work import AsyncDriver, KeyValue, run_async_benchmark
 
 
-class Aetcd(Async):
+class AetcdDriver(AsyncDriver):
     def __init__(self, port: int) -> None:
         self._client = aetcd.Client("127.0.0.1", port)
 
@@ -17,14 +17,14 @@ class Aetcd(Async):
         return await self._client.put(key.encode(), value)
 
     async def get(self, key: str) -> bytes:
-        found: bytes = (await self._client.get(key.encode())).value
-        return found
+        value: bytes = (await self._client.get(key.encode())).value
+        return value
 
-    async def events(self, prefix: str, after: int) -> AsyncIterator[Pair]:
+    async def watch_prefix(self, prefix: str, after: int) -> AsyncIterator[KeyValue]:
         async for event in await self._client.watch_prefix(
             prefix.encode(), start_revision=after + 1
         ):
             yield event.kv.key, event.kv.value
 
 
-run_async(Aetcd)
+run_async_benchmark(AetcdDriver)

@@ -7,33 +7,33 @@ from collections.abc import AsyncIterator
 import etcd3aio
 from etcd3aio.kv import prefix_range_end
 
-from bench.drivers.work import Async, Pair, run_async
+from bench.drivers.work import AsyncDriver, KeyValue, run_async_benchmark
 
 
-class Etcd3aio(Async):
+class Etcd3aioDriver(AsyncDriver):
     def __init__(self, port: int) -> None:
         self._client = etcd3aio.Etcd3Client([f"127.0.0.1:{port}"])
         self._connected = False
 
-    async def _connect(self) -> None:
+    async def _ensure_connected(self) -> None:
         if not self._connected:
             self._connected = True
             await self._client.connect()
 
     async def put(self, key: str, value: bytes) -> object:
-        await self._connect()
+        await self._ensure_connected()
         return await self._client.kv.put(key, value)
 
     async def get(self, key: str) -> bytes:
-        found: bytes = (await self._client.kv.get(key)).kvs[0].value
-        return found
+        value: bytes = (await self._client.kv.get(key)).kvs[0].value
+        return value
 
-    async def events(self, prefix: str, after: int) -> AsyncIterator[Pair]:
-        await self._connect()
+    async def watch_prefix(self, prefix: str, after: int) -> AsyncIterator[KeyValue]:
+        await self._ensure_connected()
         end = prefix_range_end(prefix)
-        async for answer in self._client.watch.watch(prefix, end, start_revision=after + 1):
-            for event in answer.events:
+        async for response in self._client.watch.watch(prefix, end, start_revision=after + 1):
+            for event in response.events:
                 yield event.kv.key, event.kv.value
 
 
-run_async(Etcd3aio)
+run_async_benchmark(Etcd3aioDriver)

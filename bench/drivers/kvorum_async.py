@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
-from bench.drivers.work import Async, Pair, run_async
+from bench.drivers.work import AsyncDriver, KeyValue, run_async_benchmark
 from kvorum import AsyncClient
 
 
-class Kvorum(Async):
+class KvorumAsyncDriver(AsyncDriver):
     def __init__(self, port: int) -> None:
         self._client = AsyncClient(f"127.0.0.1:{port}")
 
@@ -18,10 +18,10 @@ class Kvorum(Async):
     async def get(self, key: str) -> bytes:
         return (await self._client.get(key, default="")).value
 
-    async def events(self, prefix: str, after: int) -> AsyncIterator[Pair]:
+    async def watch_prefix(self, prefix: str, after: int) -> AsyncIterator[KeyValue]:
         async for change in self._client.watch(prefix=prefix, after=after):
             assert change.entry is not None
             yield change.key, change.entry.value
 
 
-run_async(Kvorum)
+run_async_benchmark(KvorumAsyncDriver)

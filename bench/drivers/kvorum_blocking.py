@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from bench.drivers.work import Blocking, Pair, run_blocking
+from bench.drivers.work import BlockingDriver, KeyValue, run_blocking_benchmark
 from kvorum import Client
 
 
-class Kvorum(Blocking):
+class KvorumBlockingDriver(BlockingDriver):
     def __init__(self, port: int) -> None:
         self._client = Client(f"127.0.0.1:{port}")
 
@@ -18,10 +18,10 @@ class Kvorum(Blocking):
     def get(self, key: str) -> bytes:
         return self._client.get(key, default="").value
 
-    def events(self, prefix: str, after: int) -> Iterator[Pair]:
+    def watch_prefix(self, prefix: str, after: int) -> Iterator[KeyValue]:
         for change in self._client.watch(prefix=prefix, after=after):
             assert change.entry is not None
             yield change.key, change.entry.value
 
 
-run_blocking(Kvorum)
+run_blocking_benchmark(KvorumBlockingDriver)

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import pyetcd
 
-from bench.drivers.work import Blocking, Pair, run_blocking
+from bench.drivers.work import BlockingDriver, KeyValue, run_blocking_benchmark
 
 
-class Pyetcd(Blocking):
+class PyetcdDriver(BlockingDriver):
     def __init__(self, port: int) -> None:
         self._client = pyetcd.client("127.0.0.1", port)
 
@@ -17,12 +17,12 @@ class Pyetcd(Blocking):
         return self._client.put(key, value)
 
     def get(self, key: str) -> bytes:
-        found: bytes = self._client.get(key)[0]
-        return found
+        value: bytes = self._client.get(key)[0]
+        return value
 
-    def events(self, prefix: str, after: int) -> Iterator[Pair]:
+    def watch_prefix(self, prefix: str, after: int) -> Iterator[KeyValue]:
         for event in self._client.watch_prefix(prefix, start_revision=after + 1)[0]:
             yield event.key, event.value
 
 
-run_blocking(Pyetcd)
+run_blocking_benchmark(PyetcdDriver)

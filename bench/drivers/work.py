@@ -16,18 +16,18 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from itertools import count
 from typing import Final, TypeAlias
 
-IN_FLIGHT: Final = 100
+CALLS_IN_FLIGHT: Final = 100
 """Calls that an asynchronous client has open."""
-WARM_UP: Final = 0.3
+WARM_UP_SECONDS: Final = 0.3
 """Seconds before calls are counted."""
-UNCOUNTED: Final = 10
+WARM_UP_DIVISOR: Final = 10
 """The first of so many events that come before they are counted."""
 KEY: Final = "clients/one"
 VALUE: Final = b"v" * 256
-Pair: TypeAlias = tuple[str | bytes, bytes]
+KeyValue: TypeAlias = tuple[str | bytes, bytes]
 
 
-class Blocking(ABC):
+class BlockingDriver(ABC):
     """A client whose calls wait."""
 
     @abstractmethod
@@ -37,11 +37,11 @@ class Blocking(ABC):
     def get(self, key: str) -> bytes: ...
 
     @abstractmethod
-    def events(self, prefix: str, after: int) -> Iterator[Pair]:
+    def watch_prefix(self, prefix: str, after: int) -> Iterator[KeyValue]:
         """The keys and values that were written after a revision, those to come, too."""
 
 
-class Async(ABC):
+class AsyncDriver(ABC):
     """A client for asyncio."""
 
     @abstractmethod
@@ -51,19 +51,19 @@ class Async(ABC):
     async def get(self, key: str) -> bytes: ...
 
     @abstractmethod
-    def events(self, prefix: str, after: int) -> AsyncIterator[Pair]: ...
+    def watch_prefix(self, prefix: str, after: int) -> AsyncIterator[KeyValue]: ...
 
 
-class Meter:
-    """The cost of what is done between its making and ``tell``."""
+class CostMeter:
+    """The cost of what is done between its making and ``report_and_exit``."""
 
     def __init__(self) -> None:
         self._cpu = time.process_time()
-        self._began = time.perf_counter()
+        self._started_at = time.perf_counter()
 
-    def tell(self, operations: int) -> None:
+    def report_and_exit(self, operations: int) -> None:
         """Print it. The process ends here: how long a client takes to close is not looked at."""
-        seconds = time.perf_counter() - self._began
+        seconds = time.perf_counter() - self._started_at
         cost = {
             "rate": operations / seconds,
             "client_us": (time.process_time() - self._cpu) / operations * 1e6,
@@ -72,36 +72,36 @@ class Meter:
         os._exit(0)
 
 
-def run_blocking(make: Callable[[int], Blocking]) -> None:
+def run_blocking_benchmark(make_driver: Callable[[int], BlockingDriver]) -> None:
     """What the command line asks for, one call after the other. The first line says that it has
     begun, the second what it cost."""
-    client = make(int(sys.argv[1]))
+    client = make_driver(int(sys.argv[1]))
     print("ready", flush=True)
     if sys.argv[2] == "watch":
         prefix, after, events = sys.argv[3], int(sys.argv[4]), int(sys.argv[5])
-        meter = Meter()
-        for number, _ in enumerate(client.events(prefix, after), 1):
-            if number == events // UNCOUNTED:
-                meter = Meter()
+        meter = CostMeter()
+        for number, _ in enumerate(client.watch_prefix(prefix, after), 1):
+            if number == events // WARM_UP_DIVISOR:
+                meter = CostMeter()
             if number == events:
-                meter.tell(events - events // UNCOUNTED)
+                meter.report_and_exit(events - events // WARM_UP_DIVISOR)
         raise SystemExit("the watch has ended")
-    step = _blocking_step(client, sys.argv[2])
-    _repeat(step, WARM_UP)
-    meter = Meter()
-    meter.tell(_repeat(step, float(sys.argv[3])))
+    operation = _make_blocking_operation(client, sys.argv[2])
+    _repeat_for(operation, WARM_UP_SECONDS)
+    meter = CostMeter()
+    meter.report_and_exit(_repeat_for(operation, float(sys.argv[3])))
 
 
-def _repeat(step: Callable[[], None], seconds: float) -> int:
-    until = time.perf_counter() + seconds
-    done = 0
-    while time.perf_counter() < until:
-        step()
-        done += 1
-    return done
+def _repeat_for(operation: Callable[[], None], seconds: float) -> int:
+    deadline = time.perf_counter() + seconds
+    completed = 0
+    while time.perf_counter() < deadline:
+        operation()
+        completed += 1
+    return completed
 
 
-def _blocking_step(client: Blocking, work: str) -> Callable[[], None]:
+def _make_blocking_operation(client: BlockingDriver, name: str) -> Callable[[], None]:
     numbers = count()
 
     def put() -> None:
@@ -112,52 +112,52 @@ def _blocking_step(client: Blocking, work: str) -> Callable[[], None]:
             raise SystemExit("a get has found another value")
 
     client.put(KEY, VALUE)
-    return {"put": put, "get": get}[work]
+    return {"put": put, "get": get}[name]
 
 
-def run_async(make: Callable[[int], Async]) -> None:
-    """What the command line asks for, with `IN_FLIGHT` calls at a time."""
-    asyncio.run(_run_async(make))
+def run_async_benchmark(make_driver: Callable[[int], AsyncDriver]) -> None:
+    """What the command line asks for, with `CALLS_IN_FLIGHT` calls at a time."""
+    asyncio.run(_run_async_benchmark(make_driver))
 
 
-async def _run_async(make: Callable[[int], Async]) -> None:
-    client = make(int(sys.argv[1]))
+async def _run_async_benchmark(make_driver: Callable[[int], AsyncDriver]) -> None:
+    client = make_driver(int(sys.argv[1]))
     print("ready", flush=True)
     if sys.argv[2] == "watch":
-        await _watch(client, sys.argv[3], int(sys.argv[4]), int(sys.argv[5]))
-    step = await _async_step(client, sys.argv[2])
-    done = 0
+        await _measure_watch(client, sys.argv[3], int(sys.argv[4]), int(sys.argv[5]))
+    operation = await _make_async_operation(client, sys.argv[2])
+    completed = 0
 
-    async def repeat() -> None:
-        nonlocal done
+    async def repeat_operation() -> None:
+        nonlocal completed
         while True:
-            await step()
-            done += 1
+            await operation()
+            completed += 1
 
-    async def measure() -> None:
-        nonlocal done
-        await asyncio.sleep(WARM_UP)
-        done = 0
-        meter = Meter()
+    async def measure_and_exit() -> None:
+        nonlocal completed
+        await asyncio.sleep(WARM_UP_SECONDS)
+        completed = 0
+        meter = CostMeter()
         await asyncio.sleep(float(sys.argv[3]))
-        meter.tell(done)
+        meter.report_and_exit(completed)
 
-    await asyncio.gather(measure(), *(repeat() for _ in range(IN_FLIGHT)))
+    await asyncio.gather(measure_and_exit(), *(repeat_operation() for _ in range(CALLS_IN_FLIGHT)))
 
 
-async def _watch(client: Async, prefix: str, after: int, events: int) -> None:
-    meter = Meter()
+async def _measure_watch(client: AsyncDriver, prefix: str, after: int, events: int) -> None:
+    meter = CostMeter()
     seen = 0
-    async for _ in client.events(prefix, after):
+    async for _ in client.watch_prefix(prefix, after):
         seen += 1
-        if seen == events // UNCOUNTED:
-            meter = Meter()
+        if seen == events // WARM_UP_DIVISOR:
+            meter = CostMeter()
         if seen == events:
-            meter.tell(events - events // UNCOUNTED)
+            meter.report_and_exit(events - events // WARM_UP_DIVISOR)
     raise SystemExit("the watch has ended")
 
 
-async def _async_step(client: Async, work: str) -> Callable[[], Awaitable[None]]:
+async def _make_async_operation(client: AsyncDriver, name: str) -> Callable[[], Awaitable[None]]:
     numbers = count()
 
     async def put() -> None:
@@ -168,4 +168,4 @@ async def _async_step(client: Async, work: str) -> Callable[[], Awaitable[None]]
             raise SystemExit("a get has found another value")
 
     await client.put(KEY, VALUE)
-    return {"put": put, "get": get}[work]
+    return {"put": put, "get": get}[name]

@@ -4,35 +4,35 @@ from __future__ import annotations
 
 from typing import Final
 
-from fuzz.door import Door
-from fuzz.doors.crowd import Crowd
-from fuzz.doors.files import Files
-from fuzz.doors.floods import Floods, PeerFloods, ProxyFloods
-from fuzz.doors.frames import Http2
-from fuzz.doors.gateway import Gateway
-from fuzz.doors.grpc import Grpc, Users
-from fuzz.doors.log import Log
-from fuzz.doors.peers import Peers
-from fuzz.doors.plain import Plain
-from fuzz.doors.secrets import Secrets
-from fuzz.doors.terminal import Shown
-from fuzz.doors.websocket import WebSocket
+from fuzz.door import FuzzTarget
+from fuzz.doors.crowd import BurstTarget
+from fuzz.doors.files import CorruptFilesTarget
+from fuzz.doors.floods import ClientFloodTarget, PeerFloodTarget, ProxyFloodTarget
+from fuzz.doors.frames import Http2Target
+from fuzz.doors.gateway import JsonGatewayTarget
+from fuzz.doors.grpc import AuthenticatedGrpcTarget, GrpcTarget
+from fuzz.doors.log import ReplicationTarget
+from fuzz.doors.peers import PeerPortTarget
+from fuzz.doors.plain import Http1Target
+from fuzz.doors.secrets import SecretLeakTarget
+from fuzz.doors.terminal import TerminalEscapeTarget
+from fuzz.doors.websocket import WebSocketTarget
 
-_ALL: Final[tuple[Door, ...]] = (
-    Grpc(),
-    Users(),
-    Http2(),
-    Gateway(),
-    WebSocket(),
-    Plain(),
-    Peers(),
-    Log(),
-    Files(),
-    Crowd(),
-    Floods(),
-    ProxyFloods(),
-    PeerFloods(),
-    Secrets(),
-    Shown(),
+_ALL_TARGETS: Final[tuple[FuzzTarget, ...]] = (
+    GrpcTarget(),
+    AuthenticatedGrpcTarget(),
+    Http2Target(),
+    JsonGatewayTarget(),
+    WebSocketTarget(),
+    Http1Target(),
+    PeerPortTarget(),
+    ReplicationTarget(),
+    CorruptFilesTarget(),
+    BurstTarget(),
+    ClientFloodTarget(),
+    ProxyFloodTarget(),
+    PeerFloodTarget(),
+    SecretLeakTarget(),
+    TerminalEscapeTarget(),
 )
-DOORS: Final = {door.name: door for door in _ALL}
+TARGETS: Final = {target.name: target for target in _ALL_TARGETS}

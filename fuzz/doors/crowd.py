@@ -6,62 +6,70 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from fuzz import trees, wire
-from fuzz.case import Case, Visit
-from fuzz.chance import Chance
-from fuzz.doors.gateway import posted
-from fuzz.doors.grpc import Call
-from fuzz.doors.methods import dear
-from fuzz.filled import Filled
-from fuzz.interesting import BURSTS, NUMBER
+from fuzz.case import FuzzCase, MultiStepCase
+from fuzz.chance import ChoiceSource
+from fuzz.doors.gateway import generate_gateway_request
+from fuzz.doors.grpc import GrpcCase
+from fuzz.doors.methods import pick_expensive_rpc
+from fuzz.filled import PopulatedMemberFixture
+from fuzz.interesting import BURST_SIZES, NUMBER_PLACEHOLDER
 from fuzz.servers import Server
-from kvorum.member.api.methods import MethodKind
+from kvorum.member.api.methods import StreamingKind
 from tests.e2e.auth.cases import USERS
 
-MOST: Final = 48 << 20
+MAX_BURST_BYTES: Final = 48 << 20
 """Bytes of a burst."""
 
 
 @dataclass(frozen=True, slots=True)
-class Burst:
+class BurstCase:
     """The same call many times at once, each with its own number in its names."""
 
-    call: Call
-    times: int
+    call: GrpcCase
+    count: int
 
     @property
-    def what(self) -> str:
-        return f"{self.times} times {self.call.what}"
+    def description(self) -> str:
+        return f"{self.count} times {self.call.description}"
 
-    def messages(self) -> list[bytes]:
+    def build_messages(self) -> list[bytes]:
         message = self.call.message
-        return [message.replace(NUMBER, b"%06d" % number) for number in range(self.times)]
+        return [
+            message.replace(NUMBER_PLACEHOLDER, b"%06d" % number) for number in range(self.count)
+        ]
 
-    def ask(self, server: Server) -> Any:
-        token = server.tokens.get(self.call.who, "")
+    def run(self, server: Server) -> Any:
+        token = server.tokens.get(self.call.user, "")
         metadata = [("token", token)] if token else []
-        return server.client.at_once(self.call.path, self.messages(), metadata=metadata)
+        return server.client.call_concurrently(
+            self.call.path, self.build_messages(), metadata=metadata
+        )
 
-    def differs(self, theirs: Any, ours: Any) -> str:
+    def describe_mismatch(self, expected: Any, actual: Any) -> str:
         return ""
 
-    def program(self) -> str:
-        times = f"# {self.times} times at once, {NUMBER!r} being each call's number:"
-        return f"{times}\n{self.call.program()}"
+    def format_reproducer(self) -> str:
+        comment = f"# {self.count} times at once, {NUMBER_PLACEHOLDER!r} being each call's number:"
+        return f"{comment}\n{self.call.format_reproducer()}"
 
 
-class Crowd:
+class BurstTarget:
     name = "crowd"
-    world = Filled
+    create_fixture = PopulatedMemberFixture
 
-    def make(self, chance: Chance) -> Visit:
-        return Visit(tuple(self._step(chance) for _ in range(1 + chance.below(3))))
+    def generate_case(self, choices: ChoiceSource) -> MultiStepCase:
+        return MultiStepCase(
+            tuple(self._generate_step(choices) for _ in range(1 + choices.int_below(3)))
+        )
 
-    def _step(self, chance: Chance) -> Case:
-        who, rpc = chance.pick(("root", "root", "roleless", *USERS)), dear(chance)
-        if rpc.gateway and chance.often(30):
-            return posted(chance, rpc, who)
-        message = wire.written(chance, trees.made(chance, rpc.request))
-        call = Call(rpc.path, message, who)
-        if rpc.kind is not MethodKind.UNARY:
+    def _generate_step(self, choices: ChoiceSource) -> FuzzCase:
+        user, rpc = choices.pick(("root", "root", "roleless", *USERS)), pick_expensive_rpc(choices)
+        if rpc.gateway_paths and choices.percent_chance(30):
+            return generate_gateway_request(choices, rpc, user)
+        message = wire.encode_message(choices, trees.generate_message(choices, rpc.request))
+        call = GrpcCase(rpc.path, message, user)
+        if rpc.kind is not StreamingKind.UNARY:
             return call
-        return Burst(call, min(chance.pick(BURSTS), MOST // (len(message) + 1) + 1))
+        return BurstCase(
+            call, min(choices.pick(BURST_SIZES), MAX_BURST_BYTES // (len(message) + 1) + 1)
+        )

@@ -7,42 +7,50 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-SECONDS: Final = 5.0
+EXCHANGE_TIMEOUT_SECONDS: Final = 5.0
 """For all of it. A server need not read on from a client that floods it."""
-QUIET: Final = 0.2
-MOST: Final = 1 << 24
+IDLE_TIMEOUT_SECONDS: Final = 0.2
+MAX_RECEIVED_BYTES: Final = 1 << 24
 
 
-def exchange(
+def send_and_receive(
     sock: socket.socket,
     pieces: Sequence[bytes],
-    over: Callable[[bytearray], bool],
-    quiet: float = QUIET,
+    is_complete: Callable[[bytearray], bool],
+    idle_timeout: float = IDLE_TIMEOUT_SECONDS,
 ) -> bytes:
-    """All that comes until it is ``over``, the server ends it, or nothing comes for so many
+    """All that comes until it is ``is_complete``, the server ends it, or nothing comes for so many
     seconds."""
-    until, got, quiet_since = time.monotonic() + SECONDS, bytearray(), time.monotonic()
-    waiting = [memoryview(piece) for piece in reversed(pieces)]
+    deadline, received, idle_since = (
+        time.monotonic() + EXCHANGE_TIMEOUT_SECONDS,
+        bytearray(),
+        time.monotonic(),
+    )
+    pending = [memoryview(piece) for piece in reversed(pieces)]
     sock.settimeout(0.002)
-    while time.monotonic() < until and len(got) < MOST and not over(got):
-        if waiting:
-            waiting += [rest for rest in (_sent(sock, waiting.pop()),) if rest]
+    while (
+        time.monotonic() < deadline
+        and len(received) < MAX_RECEIVED_BYTES
+        and not is_complete(received)
+    ):
+        if pending:
+            pending += [rest for rest in (_send_partial(sock, pending.pop()),) if rest]
         try:
-            part = sock.recv(1 << 20)
+            chunk = sock.recv(1 << 20)
         except TimeoutError:
-            if not waiting and time.monotonic() - quiet_since > quiet:
+            if not pending and time.monotonic() - idle_since > idle_timeout:
                 break
             continue
         except OSError:
             break
-        if not part:
+        if not chunk:
             break
-        got += part
-        quiet_since = time.monotonic()
-    return bytes(got)
+        received += chunk
+        idle_since = time.monotonic()
+    return bytes(received)
 
 
-def _sent(sock: socket.socket, piece: memoryview) -> memoryview:
+def _send_partial(sock: socket.socket, piece: memoryview) -> memoryview:
     """What of it is left."""
     try:
         return piece[sock.send(piece) :]

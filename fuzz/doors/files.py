@@ -10,175 +10,220 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
-from fuzz.case import Case
-from fuzz.chance import Chance
-from fuzz.doors.stopping import stopping
-from fuzz.stopped import FULL, End, Stopped, judged
-from kvorum.sidecar.backup.names import SIGNATURE, SIGNER, new_timeline, read_name
-from kvorum.sidecar.backup.signing import digest_of
+from fuzz.case import FuzzCase
+from fuzz.chance import ChoiceSource
+from fuzz.doors.stopping import generate_shutdown_case
+from fuzz.stopped import FULL_BACKUP_GLOB, DataDirFixture, ProcessResult, describe_abnormal_exit
+from kvorum.sidecar.backup.names import (
+    SIGNATURE_LENGTH,
+    SIGNER_LENGTH,
+    generate_timeline_name,
+    parse_object_name,
+)
+from kvorum.sidecar.backup.signing import encode_digest
 
-BACKUP: Final = "backup"
-DATABASE: Final = "data/member/snap/kvorum.mdb"
-INDEX: Final = "data/member/snap/index.mdb"
-LOG: Final = "data/member/wal/*.wal"
-MARK: Final = "data/member/snap/*.snap"
+BACKUP_FILE: Final = "backup"
+DATABASE_FILE: Final = "data/member/snap/kvorum.mdb"
+INDEX_FILE: Final = "data/member/snap/index.mdb"
+WAL_GLOB: Final = "data/member/wal/*.wal"
+SNAP_GLOB: Final = "data/member/snap/*.snap"
 
-RESTORE: Final = ("snapshot", "restore", BACKUP, "--data-dir=restored")
-STATUS: Final = ("snapshot", "status", BACKUP)
+RESTORE_COMMAND: Final = ("snapshot", "restore", BACKUP_FILE, "--data-dir=restored")
+STATUS_COMMAND: Final = ("snapshot", "status", BACKUP_FILE)
 COMMANDS: Final = (
-    *((STATUS, BACKUP), (RESTORE, BACKUP), (("hashkv", BACKUP), BACKUP)),
-    *((("hashkv", "data"), DATABASE), (("defrag", "--data-dir=data"), DATABASE)),
-    *((("snapshot", "status", DATABASE), DATABASE), (("verify", "data"), LOG)),
-    *(((), LOG), ((), MARK), ((), DATABASE), ((), INDEX)),
+    *(
+        (STATUS_COMMAND, BACKUP_FILE),
+        (RESTORE_COMMAND, BACKUP_FILE),
+        (("hashkv", BACKUP_FILE), BACKUP_FILE),
+    ),
+    *((("hashkv", "data"), DATABASE_FILE), (("defrag", "--data-dir=data"), DATABASE_FILE)),
+    *((("snapshot", "status", DATABASE_FILE), DATABASE_FILE), (("verify", "data"), WAL_GLOB)),
+    *(((), WAL_GLOB), ((), SNAP_GLOB), ((), DATABASE_FILE), ((), INDEX_FILE)),
 )
 """With the file that is damaged. No words are a start of a member."""
 
-PAGE: Final = 4096
-SIZES: Final = (1, 8, 100, PAGE, 10 * PAGE)
-FOREIGN: Final = (b"", b"x", b"\x89PNG\r\n\x1a\n", b"SQLite format 3\0", b"\0" * PAGE, b"\xff" * 99)
-HOWS: Final = ("cut off", "flipped", "zeros", "foreign")
+PAGE_BYTES: Final = 4096
+CORRUPTION_SIZES: Final = (1, 8, 100, PAGE_BYTES, 10 * PAGE_BYTES)
+UNRELATED_CONTENTS: Final = (
+    b"",
+    b"x",
+    b"\x89PNG\r\n\x1a\n",
+    b"SQLite format 3\0",
+    b"\0" * PAGE_BYTES,
+    b"\xff" * 99,
+)
+CORRUPTION_MODES: Final = ("cut off", "flipped", "zeros", "foreign")
 SWAPPED: Final = "that of another member"
 """Not for logs and databases: with those of another one, a member waits for that one's cluster."""
-DAYS: Final = (0, -1, 1, -400, 27_000)
+DAY_OFFSETS: Final = (0, -1, 1, -400, 27_000)
 """From today. Clocks go wrong, and names can be made up."""
-BOMB: Final = 1 << 30
+BOMB_BYTES: Final = 1 << 30
 
 
 @dataclass(frozen=True, slots=True)
-class Damaged:
-    """One file is not as it was. ``at`` is a place in 65,536 parts of the file."""
+class CorruptFileCase:
+    """One file is not as it was. ``position`` is a place in 65,536 parts of the file."""
 
     command: tuple[str, ...]
     file: str
-    how: str
-    at: int
+    mode: str
+    position: int
     size: int
-    foreign: bytes
+    replacement: bytes
 
     @property
-    def what(self) -> str:
-        return f"{' '.join(self.command) or 'a start'}, {self.file}: {self.how}"
+    def description(self) -> str:
+        return f"{' '.join(self.command) or 'a start'}, {self.file}: {self.mode}"
 
-    def changed(self, data: bytes, other: bytes) -> bytes:
+    def corrupt_data(self, data: bytes, other: bytes) -> bytes:
         """What is in the file then."""
-        at = len(data) * self.at >> 16
-        if self.how in ("foreign", SWAPPED):
-            return self.foreign if self.how == "foreign" else other
-        if self.how == "cut off":
-            return data[:at]
-        if self.how == "zeros":
-            at -= at % PAGE
-        piece = data[at : at + self.size]
-        new = bytes(len(piece)) if self.how == "zeros" else bytes(byte ^ 255 for byte in piece)
-        return data[:at] + new + data[at + self.size :]
+        offset = len(data) * self.position >> 16
+        if self.mode in ("foreign", SWAPPED):
+            return self.replacement if self.mode == "foreign" else other
+        if self.mode == "cut off":
+            return data[:offset]
+        if self.mode == "zeros":
+            offset -= offset % PAGE_BYTES
+        piece = data[offset : offset + self.size]
+        new = bytes(len(piece)) if self.mode == "zeros" else bytes(byte ^ 255 for byte in piece)
+        return data[:offset] + new + data[offset + self.size :]
 
-    def ask(self, server: Any) -> tuple[End, bool]:
+    def run(self, server: Any) -> tuple[ProcessResult, bool]:
         """The end of the program, and whether there is other data now than there should be."""
-        assert isinstance(server, Stopped)
-        expected = server.expected(self.command)
-        server.renew()
-        file, other = (max(folder.glob(self.file)) for folder in (server.folder, server.other))
-        file.write_bytes(self.changed(file.read_bytes(), other.read_bytes()))
-        end = server.run(*self.command)
-        if not self.command and end.code is not None and end.code < 0:
-            end = server.run()  # LMDB ends the process at some pages; the next start says why
-        found = server.found(self.command, end)
-        return end, self._is_known() and found not in (None, expected)
+        assert isinstance(server, DataDirFixture)
+        expected = server.get_expected_data(self.command)
+        server.reset_files()
+        file, other = (
+            max(directory.glob(self.file))
+            for directory in (server.directory, server.other_directory)
+        )
+        file.write_bytes(self.corrupt_data(file.read_bytes(), other.read_bytes()))
+        result = server.run_command(*self.command)
+        if not self.command and result.code is not None and result.code < 0:
+            result = (
+                server.run_command()
+            )  # LMDB ends the process at some pages; the next start says why
+        actual = server.get_resulting_data(self.command, result)
+        return result, self._must_preserve_data() and actual not in (None, expected)
 
-    def _is_known(self) -> bool:
+    def _must_preserve_data(self) -> bool:
         """Whether the data has to be that from before. LMDB's files have no checksums."""
-        return self.file == INDEX if self.how == SWAPPED else self.file not in (DATABASE, INDEX)
+        return (
+            self.file == INDEX_FILE
+            if self.mode == SWAPPED
+            else self.file not in (DATABASE_FILE, INDEX_FILE)
+        )
 
-    def differs(self, theirs: Any, ours: tuple[End, bool]) -> str:
-        end, is_other = ours
-        return judged(end) or (f"other data\n{end.said}" if is_other else "")
+    def describe_mismatch(self, expected: Any, actual: tuple[ProcessResult, bool]) -> str:
+        result, data_differs = actual
+        return describe_abnormal_exit(result) or (
+            f"other data\n{result.output}" if data_differs else ""
+        )
 
-    def program(self) -> str:
+    def format_reproducer(self) -> str:
         return f"{self!r}\n# kvorum{'utl' if self.command else ''} {' '.join(self.command)}"
 
 
 @dataclass(frozen=True, slots=True)
-class Added:
+class ForgedBackupCase:
     """Somebody who may only add objects puts a full backup into the archive. It is restored."""
 
     content: str
-    days: int
-    ahead: int
+    day_offset: int
+    revisions_ahead: int
     """Revisions after the newest backup."""
-    continues: bool
+    same_timeline: bool
     """Whether it claims to belong to what is there."""
     signed: bool
     """Whether it has the signature of another backup."""
-    accepted: bool
+    allow_unsigned: bool
     """Whether the operator restores unsigned backups, too. Then the forger may decide what is
     restored, but must not use up the memory."""
 
     @property
-    def what(self) -> str:
+    def description(self) -> str:
         return f"an archive with a forged backup: {self.content}"
 
-    def ask(self, server: Any) -> tuple[End, bool]:
-        assert isinstance(server, Stopped)
-        command = "restore", f"file://{server.folder}/archive", "--data-dir=restored", "--yes"
-        expected = server.expected(command)
-        server.renew()
-        self._add(server.folder / "archive", server.other / "archive")
-        if self.accepted:
-            return server.run(*command, "--unsigned"), False
-        end = server.run(*command)
-        return end, server.found(command, end) not in (None, expected)
+    def run(self, server: Any) -> tuple[ProcessResult, bool]:
+        assert isinstance(server, DataDirFixture)
+        command = "restore", f"file://{server.directory}/archive", "--data-dir=restored", "--yes"
+        expected = server.get_expected_data(command)
+        server.reset_files()
+        self._add_forged_backup(server.directory / "archive", server.other_directory / "archive")
+        if self.allow_unsigned:
+            return server.run_command(*command, "--unsigned"), False
+        result = server.run_command(*command)
+        return result, server.get_resulting_data(command, result) not in (None, expected)
 
-    def _add(self, archive: Path, others: Path) -> None:
-        own, other = (max(place.glob(FULL)) for place in (archive, others))
-        contents = {"nothing": b"", "another database": other.read_bytes(), "a bomb": _bomb()}
-        content, now = contents[self.content], time.time() + 86400 * self.days
-        backup = read_name(str(own.relative_to(archive)))
+    def _add_forged_backup(self, archive: Path, other_archive: Path) -> None:
+        own, other = (
+            max(directory.glob(FULL_BACKUP_GLOB)) for directory in (archive, other_archive)
+        )
+        contents = {
+            "nothing": b"",
+            "another database": other.read_bytes(),
+            "a bomb": _build_compression_bomb(),
+        }
+        content, now = contents[self.content], time.time() + 86400 * self.day_offset
+        backup = parse_object_name(str(own.relative_to(archive)))
         assert backup is not None
         forged = backup._replace(
-            last=backup.last + self.ahead,
+            last=backup.last + self.revisions_ahead,
             time=int(now),
             crc=zlib.crc32(content),
-            timeline=backup.timeline if self.continues else new_timeline(now),
-            digest=digest_of(hashlib.sha256(content)) if self.signed else "",
-        ).named()
-        name, dot, ending = forged.name.partition(".")
+            timeline=backup.timeline if self.same_timeline else generate_timeline_name(now),
+            digest=encode_digest(hashlib.sha256(content)) if self.signed else "",
+        ).with_new_name()
+        name, dot, suffix = forged.name.partition(".")
         if self.signed:
-            name += own.name.partition(".")[0][-SIGNER - SIGNATURE - 2 :]
-        file = archive / f"{name}{dot}{ending}"
+            name += own.name.partition(".")[0][-SIGNER_LENGTH - SIGNATURE_LENGTH - 2 :]
+        file = archive / f"{name}{dot}{suffix}"
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_bytes(content)
 
-    def differs(self, theirs: Any, ours: tuple[End, bool]) -> str:
-        end, is_other = ours
-        return judged(end) or (f"the forger's data\n{end.said}" if is_other else "")
+    def describe_mismatch(self, expected: Any, actual: tuple[ProcessResult, bool]) -> str:
+        result, data_differs = actual
+        return describe_abnormal_exit(result) or (
+            f"the forger's data\n{result.output}" if data_differs else ""
+        )
 
-    def program(self) -> str:
+    def format_reproducer(self) -> str:
         return f"{self!r}\n# kvorumutl restore ARCHIVE"
 
 
 @cache
-def _bomb() -> bytes:
+def _build_compression_bomb() -> bytes:
     """A few KB that become a gigabyte when they are unpacked."""
     import zstandard
 
-    packer = zstandard.ZstdCompressor().compressobj()
+    compressor = zstandard.ZstdCompressor().compressobj()
     zeros = bytes(1 << 20)
-    return b"".join(packer.compress(zeros) for _ in range(BOMB >> 20)) + packer.flush()
+    return (
+        b"".join(compressor.compress(zeros) for _ in range(BOMB_BYTES >> 20)) + compressor.flush()
+    )
 
 
-class Files:
+class CorruptFilesTarget:
     name = "files"
-    world = Stopped
+    create_fixture = DataDirFixture
 
-    def make(self, chance: Chance) -> Case:
-        if chance.often(30):
-            content = chance.pick(("another database", "a bomb", "nothing"))
-            days, ahead = chance.pick(DAYS), chance.below(10)
-            continues, signed, accepted = (chance.often(share) for share in (50, 50, 30))
-            return Added(content, days, ahead, continues, signed, accepted)
-        if chance.often(10):
-            return stopping(chance)
-        command, file = chance.pick(COMMANDS)
-        how = chance.pick(HOWS if file in (LOG, DATABASE) else (*HOWS, SWAPPED))
-        at, size = chance.below(1 << 16), chance.pick(SIZES)
-        return Damaged(command, file, how, at, size, chance.pick(FOREIGN))
+    def generate_case(self, choices: ChoiceSource) -> FuzzCase:
+        if choices.percent_chance(30):
+            content = choices.pick(("another database", "a bomb", "nothing"))
+            day_offset, revisions_ahead = choices.pick(DAY_OFFSETS), choices.int_below(10)
+            same_timeline, signed, allow_unsigned = (
+                choices.percent_chance(percent) for percent in (50, 50, 30)
+            )
+            return ForgedBackupCase(
+                content, day_offset, revisions_ahead, same_timeline, signed, allow_unsigned
+            )
+        if choices.percent_chance(10):
+            return generate_shutdown_case(choices)
+        command, file = choices.pick(COMMANDS)
+        mode = choices.pick(
+            CORRUPTION_MODES if file in (WAL_GLOB, DATABASE_FILE) else (*CORRUPTION_MODES, SWAPPED)
+        )
+        position, size = choices.int_below(1 << 16), choices.pick(CORRUPTION_SIZES)
+        return CorruptFileCase(
+            command, file, mode, position, size, choices.pick(UNRELATED_CONTENTS)
+        )

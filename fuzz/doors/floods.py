@@ -22,44 +22,44 @@ from bench.frames import (
     HEADERS,
     PREFACE,
     RST_STREAM,
-    envelope,
-    frame,
-    request_headers,
-    settings,
-    stateless_block,
-    window_update,
+    add_grpc_prefix,
+    build_request_headers,
+    encode_frame,
+    encode_settings,
+    encode_stateless_headers,
+    encode_window_update,
 )
 from fuzz import trees, wire
-from fuzz.chance import Chance
-from fuzz.doors.methods import dear
-from fuzz.flooded import Flooded, FloodedProxy
-from fuzz.interesting import LARGE, MANY
-from fuzz.show import literal
-from kvorum.common.keyranges import end_of
+from fuzz.chance import ChoiceSource
+from fuzz.doors.methods import pick_expensive_rpc
+from fuzz.flooded import MemberFloodFixture, ProxyFloodFixture
+from fuzz.interesting import LARGE_PREFIX, MANY_PREFIX
+from fuzz.show import format_bytes_literal
+from kvorum.common.keyranges import get_prefix_range_end
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb.wire import delimited
-from kvorum.member.api.methods import METHODS, MethodKind
-from kvorum.member.backend.image import FORMAT
-from kvorum.member.peer.handshake import IMAGES
-from kvorum.member.peer.service import MAX_OTHER_BODY
+from kvorum.common.pb.wire import encode_delimited
+from kvorum.member.api.methods import METHODS, StreamingKind
+from kvorum.member.backend.image import RAW_COPY_FORMAT
+from kvorum.member.peer.handshake import DB_FORMAT_HEADER
+from kvorum.member.peer.service import MAX_NON_RAFT_BODY_BYTES
 
-CONNECTIONS: Final = (1, 3, 30, 300)
-REPEATS: Final = (1, 30, 1_000, 200_000)
+CONNECTION_COUNTS: Final = (1, 3, 30, 300)
+REPEAT_COUNTS: Final = (1, 30, 1_000, 200_000)
 """Requests per connection, as far as there is time for them."""
-SECONDS: Final = (1.0, 1.0, 1.0, 6.0)
-STREAM_FACTOR: Final = 3
+DURATIONS_SECONDS: Final = (1.0, 1.0, 1.0, 6.0)
+STREAM_DURATION_FACTOR: Final = 3
 """A flood on a single stream lasts this many times as long. What it creates stays until the stream
-ends, and on a slow machine, 200,000 watches take longer than `SECONDS` to create."""
-WIDE: Final = 1_400_000
+ends, and on a slow machine, 200,000 watches take longer than `DURATIONS_SECONDS` to create."""
+LARGE_REQUEST_BYTES: Final = 1_400_000
 """Bytes of a request that is nearly as large as it may be."""
 BATCH_BYTES: Final = 1 << 16
-CANCEL_SECONDS: Final = 0.005
+CANCEL_DELAY_SECONDS: Final = 0.005
 """How long a request runs before it is canceled."""
 
 _FRAME_BYTES: Final = 1 << 14
 _MAX_WINDOW: Final = (1 << 31) - 1
 _INITIAL_WINDOW_SIZE: Final = 4
-_CANCEL: Final = (8).to_bytes(4, "big")
+_CANCEL_ERROR_CODE: Final = (8).to_bytes(4, "big")
 _PEER_PATHS: Final = (
     *("/kvorum/database", "/kvorum/records", "/kvorum/insight/Report", "/kvorum/rejoin"),
     *("/raft", "/raft/snapshot", "/members/hashkv", "/leases/internal"),
@@ -68,7 +68,7 @@ _PEER_PATHS: Final = (
 Batch = bytes | memoryview
 
 
-class Behavior(Enum):
+class ClientBehavior(Enum):
     """What the client does with each request."""
 
     READS = "reads the responses"
@@ -78,100 +78,112 @@ class Behavior(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Flood:
+class FloodCase:
     """``path`` is that of a gRPC method, of the JSON gateway or of the peer port. The requests of a
     stream that takes many are sent on a single one."""
 
     path: str
     body: bytes
     user: str = ""
-    behavior: Behavior = Behavior.READS
+    behavior: ClientBehavior = ClientBehavior.READS
     connections: int = 1
     repeats: int = 1
     seconds: float = 1.0
     is_compressed: bool = False
-    asks_for_image: bool = False
+    accepts_raw_format: bool = False
     """Whether a request to the peer port accepts Kvorum's own format for databases."""
 
     @property
-    def what(self) -> str:
+    def description(self) -> str:
         return f"{self.path} with {len(self.body)} bytes"
 
     @property
     def _uses_one_stream(self) -> bool:
-        is_bidi = self.path in METHODS and METHODS[self.path].kind is MethodKind.BIDI_STREAM
-        return is_bidi and self.repeats > REPEATS[2]
+        is_bidi = self.path in METHODS and METHODS[self.path].kind is StreamingKind.BIDI_STREAM
+        return is_bidi and self.repeats > REPEAT_COUNTS[2]
 
-    def ask(self, server: Any) -> None:
+    def run(self, server: Any) -> None:
         is_peer = self.path in _PEER_PATHS
         token = server.tokens.get(self.user, "")
         if self.path in METHODS:
-            batches = partial(self._grpc_batches, token)
+            batches = partial(self._generate_grpc_batches, token)
         elif is_peer:
-            image = [f"{IMAGES}: {FORMAT}"] * self.asks_for_image
+            image = [f"{DB_FORMAT_HEADER}: {RAW_COPY_FORMAT}"] * self.accepts_raw_format
             headers = [f"X-Etcd-Cluster-ID: {server.cluster_id:x}", *image]
-            batches = partial(self._http_batches, headers)
+            batches = partial(self._generate_http_batches, headers)
         else:
-            batches = partial(self._http_batches, [f"Authorization: {token}"])
-        self._send(server.peer_port if is_peer else server.port, batches)
+            batches = partial(self._generate_http_batches, [f"Authorization: {token}"])
+        self._send_batches(server.peer_port if is_peer else server.port, batches)
 
-    def differs(self, theirs: Any, ours: Any) -> str:
+    def describe_mismatch(self, expected: Any, actual: Any) -> str:
         return ""
 
-    def program(self) -> str:
+    def format_reproducer(self) -> str:
         fields = f"{self.user!r}, {self.behavior}, {self.connections}, {self.repeats}"
-        rest = f"{self.seconds}, {self.is_compressed}, {self.asks_for_image}"
-        return f"Flood({self.path!r}, {literal(self.body)}, {fields}, {rest}).ask(server)"
+        rest = f"{self.seconds}, {self.is_compressed}, {self.accepts_raw_format}"
+        return (
+            f"Flood({self.path!r}, {format_bytes_literal(self.body)}, {fields}, {rest}).ask(server)"
+        )
 
-    def _send(self, port: int, batches: Callable[[], Iterator[Batch]]) -> None:
+    def _send_batches(self, port: int, batches: Callable[[], Iterator[Batch]]) -> None:
         """Send on all connections in turn, without waiting for any of them."""
         with ExitStack() as stack:
             senders = [
-                _Sender(stack.enter_context(socket.create_connection(("127.0.0.1", port))), batches)
+                _FloodConnection(
+                    stack.enter_context(socket.create_connection(("127.0.0.1", port))), batches
+                )
                 for _ in range(self.connections)
             ]
-            factor = STREAM_FACTOR if self._uses_one_stream else 1
+            factor = STREAM_DURATION_FACTOR if self._uses_one_stream else 1
             deadline = time.monotonic() + self.seconds * factor
-            reads = self.behavior is not Behavior.IGNORES
+            reads = self.behavior is not ClientBehavior.IGNORES
             while time.monotonic() < deadline:
-                moved = sum(sender.step(reads=reads) for sender in senders)
-                if self.behavior is Behavior.CANCELS or not moved:
-                    time.sleep(CANCEL_SECONDS)
+                transferred = sum(sender.send_and_receive(reads=reads) for sender in senders)
+                if self.behavior is ClientBehavior.CANCELS or not transferred:
+                    time.sleep(CANCEL_DELAY_SECONDS)
 
-    def _grpc_batches(self, token: str) -> Iterator[Batch]:
-        yield PREFACE + settings({_INITIAL_WINDOW_SIZE: _MAX_WINDOW}) + window_update(0, 1 << 30)
-        fields = request_headers(self.path, "127.0.0.1", token)
-        block = stateless_block(fields + [("grpc-encoding", "gzip")] * self.is_compressed)
-        message = _message(self.body, self.is_compressed)
+    def _generate_grpc_batches(self, token: str) -> Iterator[Batch]:
+        yield (
+            PREFACE
+            + encode_settings({_INITIAL_WINDOW_SIZE: _MAX_WINDOW})
+            + encode_window_update(0, 1 << 30)
+        )
+        fields = build_request_headers(self.path, "127.0.0.1", token)
+        block = encode_stateless_headers(fields + [("grpc-encoding", "gzip")] * self.is_compressed)
+        message = _encode_grpc_message(self.body, self.is_compressed)
         per_batch = min(self.repeats, 1 + BATCH_BYTES // max(len(self.body), 256))
-        is_complete = self.behavior is not Behavior.STOPS_SHORT
+        is_complete = self.behavior is not ClientBehavior.STOPS_SHORT
         if self._uses_one_stream:
-            yield frame(HEADERS, END_HEADERS, 1, block)
+            yield encode_frame(HEADERS, END_HEADERS, 1, block)
             for _ in range(self.repeats // per_batch):
-                yield _data(1, message * per_batch, end=False)
+                yield _encode_data_frames(1, message * per_batch, end=False)
             return
         for first in range(1, 2 * self.repeats, 2 * per_batch):
             streams = range(first, first + 2 * per_batch, 2)
             yield b"".join(
-                frame(HEADERS, END_HEADERS, stream, block)
-                + _data(stream, message if is_complete else message[:-1], end=is_complete)
+                encode_frame(HEADERS, END_HEADERS, stream, block)
+                + _encode_data_frames(
+                    stream, message if is_complete else message[:-1], end=is_complete
+                )
                 for stream in streams
             )
-            if self.behavior is Behavior.CANCELS:
-                yield b"".join(frame(RST_STREAM, 0, stream, _CANCEL) for stream in streams)
+            if self.behavior is ClientBehavior.CANCELS:
+                yield b"".join(
+                    encode_frame(RST_STREAM, 0, stream, _CANCEL_ERROR_CODE) for stream in streams
+                )
 
-    def _http_batches(self, headers: list[str]) -> Iterator[Batch]:
+    def _generate_http_batches(self, headers: list[str]) -> Iterator[Batch]:
         verb = "GET" if self.path in ("/kvorum/database", "/members/hashkv") else "POST"
         lines = (f"{verb} {self.path} HTTP/1.1", "Host: 127.0.0.1", *headers, "X-Server-From: 1")
-        head = "\r\n".join((*lines, f"Content-Length: {len(self.body)}", "", "")).encode()
-        if self.behavior is Behavior.STOPS_SHORT:
-            yield head
+        header_block = "\r\n".join((*lines, f"Content-Length: {len(self.body)}", "", "")).encode()
+        if self.behavior is ClientBehavior.STOPS_SHORT:
+            yield header_block
             yield memoryview(self.body)[:-1]
             return
         for _ in range(self.repeats):
-            yield head
+            yield header_block
             yield self.body
-            if self.behavior is Behavior.CANCELS:
+            if self.behavior is ClientBehavior.CANCELS:
                 yield _DISCONNECT
 
 
@@ -179,7 +191,7 @@ _DISCONNECT: Final = b"<disconnect>"
 """In place of a batch: HTTP/1.1 can only cancel a request by closing its connection."""
 
 
-class _Sender:
+class _FloodConnection:
     """One connection of a flood."""
 
     def __init__(self, sock: socket.socket, batches: Callable[[], Iterator[Batch]]) -> None:
@@ -188,171 +200,210 @@ class _Sender:
         self._batches = batches()
         self._unsent = memoryview(b"")
 
-    def step(self, *, reads: bool) -> int:
+    def send_and_receive(self, *, reads: bool) -> int:
         """Send and receive what is possible now, and return the number of bytes."""
-        moved = 0
+        transferred = 0
         try:
             if not self._unsent:
                 batch = next(self._batches, b"")
                 if batch is _DISCONNECT:
                     self._sock.close()
                 self._unsent = memoryview(batch)
-            moved = self._sock.send(self._unsent) if self._unsent else 0
-            self._unsent = self._unsent[moved:]
+            transferred = self._sock.send(self._unsent) if self._unsent else 0
+            self._unsent = self._unsent[transferred:]
         except OSError:
             pass  # the socket is full, or was closed
         try:
-            return moved + (len(self._sock.recv(1 << 20)) if reads else 0)
+            return transferred + (len(self._sock.recv(1 << 20)) if reads else 0)
         except OSError:
-            return moved
+            return transferred
 
 
 @lru_cache(maxsize=1)  # all connections send the same
-def _message(body: bytes, is_compressed: bool) -> bytes:
-    return b"\1" + envelope(gzip.compress(body))[1:] if is_compressed else envelope(body)
+def _encode_grpc_message(body: bytes, is_compressed: bool) -> bytes:
+    return (
+        b"\1" + add_grpc_prefix(gzip.compress(body))[1:] if is_compressed else add_grpc_prefix(body)
+    )
 
 
-def _data(stream: int, data: bytes, *, end: bool) -> bytes:
+def _encode_data_frames(stream: int, data: bytes, *, end: bool) -> bytes:
     starts = range(0, max(len(data), 1), _FRAME_BYTES)
     return b"".join(
-        frame(DATA, END_STREAM * (end and at == starts[-1]), stream, data[at : at + _FRAME_BYTES])
-        for at in starts
+        encode_frame(
+            DATA,
+            END_STREAM * (end and offset == starts[-1]),
+            stream,
+            data[offset : offset + _FRAME_BYTES],
+        )
+        for offset in starts
     )
 
 
 # What is sent
 
 
-def _keys(chance: Chance, large: bytes) -> dict[str, Any]:
+def _pick_key_range(choices: ChoiceSource, large_prefix: bytes) -> dict[str, Any]:
     """Return the fields of a request for one large value, several, all, or many small ones."""
-    first = large + b"000000"
-    ranges = (first, b""), (first, large + b"000003"), (large, end_of(large)), (MANY, end_of(MANY))
-    key, end = chance.pick(ranges)
+    first = large_prefix + b"000000"
+    ranges = (
+        (first, b""),
+        (first, large_prefix + b"000003"),
+        (large_prefix, get_prefix_range_end(large_prefix)),
+        (MANY_PREFIX, get_prefix_range_end(MANY_PREFIX)),
+    )
+    key, end = choices.pick(ranges)
     return {"key": key, "range_end": end}
 
 
-def _large_response(chance: Chance, large: bytes) -> tuple[str, bytes]:
+def _generate_large_read(choices: ChoiceSource, large_prefix: bytes) -> tuple[str, bytes]:
     """Return a small request that reads much."""
-    keys = _keys(chance, large)
-    read = pb.RangeRequest(**keys, serializable=chance.often(30))
-    in_order = pb.RangeRequest(**keys, sort_target=read.VALUE, sort_order=read.ASCEND)
-    reads = [pb.RequestOp(request_range=read)] * chance.pick((1, 100))
+    keys = _pick_key_range(choices, large_prefix)
+    read = pb.RangeRequest(**keys, serializable=choices.percent_chance(30))
+    sorted_read = pb.RangeRequest(**keys, sort_target=read.VALUE, sort_order=read.ASCEND)
+    reads = [pb.RequestOp(request_range=read)] * choices.pick((1, 100))
     put = pb.RequestOp(request_put=pb.PutRequest(key=b"a"))
-    watch = pb.WatchCreateRequest(**keys, start_revision=chance.pick((0, 2)), prev_kv=True)
-    name, request = chance.pick(
+    watch = pb.WatchCreateRequest(**keys, start_revision=choices.pick((0, 2)), prev_kv=True)
+    name, request = choices.pick(
         (
             ("KV/Range", read),
-            ("KV/Range", in_order),
+            ("KV/Range", sorted_read),
             ("KV/RangeStream", read),
             ("KV/Txn", pb.TxnRequest(success=reads)),
             ("KV/Txn", pb.TxnRequest(success=[put, *reads])),
-            ("KV/Put", pb.PutRequest(key=large + b"000000", ignore_value=True, prev_kv=True)),
+            (
+                "KV/Put",
+                pb.PutRequest(key=large_prefix + b"000000", ignore_value=True, prev_kv=True),
+            ),
             ("Watch/Watch", pb.WatchRequest(create_request=watch)),
-            ("Election/Observe", pb.RangeRequest(key=large[:-1])),  # its first field is the name
+            (
+                "Election/Observe",
+                pb.RangeRequest(key=large_prefix[:-1]),
+            ),  # its first field is the name
             ("Maintenance/Snapshot", pb.SnapshotRequest()),
         )
     )
     return name, request.SerializeToString()
 
 
-def _large_request(chance: Chance, large: bytes) -> tuple[str, bytes]:
+def _generate_large_request(choices: ChoiceSource, large_prefix: bytes) -> tuple[str, bytes]:
     """Return a request with one long field, or with very many short ones."""
-    long = b"x" * chance.pick((WIDE, 30_000))
-    return chance.pick(
+    filler = b"x" * choices.pick((LARGE_REQUEST_BYTES, 30_000))
+    return choices.pick(
         (
-            ("Auth/Authenticate", delimited(1, b"nobody") + delimited(2, long)),
-            ("KV/Range", delimited(1, long)),
-            ("KV/Put", delimited(1, b"a") + delimited(2, long)),
-            ("KV/Txn", b"\x0a\x00" * (len(long) // 2)),
-            ("KV/Txn", delimited(2, b"\x0a\x00\x12\x00" * (len(long) // 4))),
-            ("Watch/Watch", delimited(1, delimited(1, long))),
-            ("Watch/Watch", delimited(1, delimited(5, bytes(len(long))))),
-            ("Cluster/MemberAdd", delimited(1, b"http://a:1") * (len(long) // 12)),
-            ("Lock/Lock", delimited(1, b"a") + delimited(15, long)),
-            ("Health/Watch", delimited(1, long)),
+            ("Auth/Authenticate", encode_delimited(1, b"nobody") + encode_delimited(2, filler)),
+            ("KV/Range", encode_delimited(1, filler)),
+            ("KV/Put", encode_delimited(1, b"a") + encode_delimited(2, filler)),
+            ("KV/Txn", b"\x0a\x00" * (len(filler) // 2)),
+            ("KV/Txn", encode_delimited(2, b"\x0a\x00\x12\x00" * (len(filler) // 4))),
+            ("Watch/Watch", encode_delimited(1, encode_delimited(1, filler))),
+            ("Watch/Watch", encode_delimited(1, encode_delimited(5, bytes(len(filler))))),
+            ("Cluster/MemberAdd", encode_delimited(1, b"http://a:1") * (len(filler) // 12)),
+            ("Lock/Lock", encode_delimited(1, b"a") + encode_delimited(15, filler)),
+            ("Health/Watch", encode_delimited(1, filler)),
         )
     )
 
 
-def _small_request(chance: Chance, large: bytes) -> tuple[str, bytes]:
+def _generate_small_request(choices: ChoiceSource, large_prefix: bytes) -> tuple[str, bytes]:
     """Return a request that is expensive only in large numbers."""
     watch = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"a"))
-    name, request = chance.pick(
+    name, request = choices.pick(
         (
             ("Auth/Authenticate", pb.AuthenticateRequest(name="nobody", password="wrong")),
             ("Watch/Watch", watch),
             ("Lease/LeaseKeepAlive", pb.LeaseKeepAliveRequest(ID=1)),
-            ("KV/DeleteRange", pb.DeleteRangeRequest(key=MANY, range_end=MANY + b"02")),
+            (
+                "KV/DeleteRange",
+                pb.DeleteRangeRequest(key=MANY_PREFIX, range_end=MANY_PREFIX + b"02"),
+            ),
         )
     )
     return name, request.SerializeToString()
 
 
-def _any_request(chance: Chance, large: bytes) -> tuple[str, bytes]:
-    rpc = dear(chance)
+def _generate_any_request(choices: ChoiceSource, large_prefix: bytes) -> tuple[str, bytes]:
+    rpc = pick_expensive_rpc(choices)
     if rpc.service.endswith((".Auth", ".Cluster")):  # these could lock out the well-behaved user
         rpc = METHODS["/etcdserverpb.KV/Range"]
-    return rpc.path.rpartition(".")[2], wire.written(chance, trees.made(chance, rpc.request))
-
-
-def _flood(chance: Chance, path: str, body: bytes) -> Flood:
-    return Flood(
-        path,
-        body,
-        chance.pick(("root", "root", "root", "")),
-        chance.pick(list(Behavior)),
-        chance.pick(CONNECTIONS),
-        chance.pick(REPEATS),
-        chance.pick(SECONDS),
-        path in METHODS and chance.often(50),
+    return rpc.path.rpartition(".")[2], wire.encode_message(
+        choices, trees.generate_message(choices, rpc.request)
     )
 
 
-def _grpc_flood(chance: Chance, large: bytes) -> Flood:
-    kinds = (_large_response, _large_response, _large_request, _small_request, _any_request)
-    name, body = chance.pick(kinds)(chance, large)
+def _generate_flood(choices: ChoiceSource, path: str, body: bytes) -> FloodCase:
+    return FloodCase(
+        path,
+        body,
+        choices.pick(("root", "root", "root", "")),
+        choices.pick(list(ClientBehavior)),
+        choices.pick(CONNECTION_COUNTS),
+        choices.pick(REPEAT_COUNTS),
+        choices.pick(DURATIONS_SECONDS),
+        path in METHODS and choices.percent_chance(50),
+    )
+
+
+def _generate_grpc_flood(choices: ChoiceSource, large_prefix: bytes) -> FloodCase:
+    generators = (
+        _generate_large_read,
+        _generate_large_read,
+        _generate_large_request,
+        _generate_small_request,
+        _generate_any_request,
+    )
+    name, body = choices.pick(generators)(choices, large_prefix)
     path = next(path for path in METHODS if path.endswith(f".{name}"))
-    return _flood(chance, path, body)
+    return _generate_flood(choices, path, body)
 
 
-def _json_flood(chance: Chance) -> Flood:
-    keys = {name: base64.b64encode(key).decode() for name, key in _keys(chance, LARGE).items()}
-    path, fields = chance.pick(
+def _generate_json_flood(choices: ChoiceSource) -> FloodCase:
+    keys = {
+        name: base64.b64encode(key).decode()
+        for name, key in _pick_key_range(choices, LARGE_PREFIX).items()
+    }
+    path, fields = choices.pick(
         (
             ("/v3/kv/range", keys),
             ("/v3/watch", {"create_request": {**keys, "start_revision": 2}}),
-            ("/v3/auth/authenticate", {"name": "nobody", "password": "x" * WIDE}),
-            ("/v3/kv/range", {**keys, "unknown": "\N{SNOWMAN}\N{FIRE}" + "x" * (10 * WIDE)}),
+            ("/v3/auth/authenticate", {"name": "nobody", "password": "x" * LARGE_REQUEST_BYTES}),
+            (
+                "/v3/kv/range",
+                {**keys, "unknown": "\N{SNOWMAN}\N{FIRE}" + "x" * (10 * LARGE_REQUEST_BYTES)},
+            ),
         )
     )
-    return _flood(chance, path, json.dumps(fields, ensure_ascii=False).encode())
+    return _generate_flood(choices, path, json.dumps(fields, ensure_ascii=False).encode())
 
 
-class Floods:
+class ClientFloodTarget:
     name = "floods"
-    world = Flooded
+    create_fixture = MemberFloodFixture
 
-    def make(self, chance: Chance) -> Flood:
-        return _json_flood(chance) if chance.often(20) else _grpc_flood(chance, LARGE)
+    def generate_case(self, choices: ChoiceSource) -> FloodCase:
+        return (
+            _generate_json_flood(choices)
+            if choices.percent_chance(20)
+            else _generate_grpc_flood(choices, LARGE_PREFIX)
+        )
 
 
-class ProxyFloods:
+class ProxyFloodTarget:
     name = "proxy"
-    world = FloodedProxy
+    create_fixture = ProxyFloodFixture
 
-    def make(self, chance: Chance) -> Flood:
-        return _grpc_flood(chance, b"/")  # the rest of the name is the proxy's namespace
+    def generate_case(self, choices: ChoiceSource) -> FloodCase:
+        return _generate_grpc_flood(choices, b"/")  # the rest of the name is the proxy's namespace
 
 
-class PeerFloods:
+class PeerFloodTarget:
     name = "peer-floods"
-    world = Flooded
+    create_fixture = MemberFloodFixture
 
-    def make(self, chance: Chance) -> Flood:
-        size = chance.pick((0, 1_000_000, 60_000_000))
-        start, unit = chance.pick(((b"", b"\x3a\x00"), (b"[", b"[],"), (b"", b"\x08\x00")))
-        path = chance.pick(_PEER_PATHS)
-        if size < WIDE and not path.startswith("/raft"):
-            size = min(size, MAX_OTHER_BODY - len(start))  # as much as is still parsed
-        flood = _flood(chance, path, start + unit * (size // len(unit)))
-        return replace(flood, asks_for_image=chance.often(70))
+    def generate_case(self, choices: ChoiceSource) -> FloodCase:
+        size = choices.pick((0, 1_000_000, 60_000_000))
+        start, unit = choices.pick(((b"", b"\x3a\x00"), (b"[", b"[],"), (b"", b"\x08\x00")))
+        path = choices.pick(_PEER_PATHS)
+        if size < LARGE_REQUEST_BYTES and not path.startswith("/raft"):
+            size = min(size, MAX_NON_RAFT_BODY_BYTES - len(start))  # as much as is still parsed
+        flood = _generate_flood(choices, path, start + unit * (size // len(unit)))
+        return replace(flood, accepts_raw_format=choices.percent_chance(70))

@@ -13,8 +13,8 @@ from bench.frames import (
     DATA,
     END_HEADERS,
     END_STREAM,
+    FRAME_HEADER,
     GOAWAY,
-    HEAD,
     HEADERS,
     PADDED,
     PING,
@@ -23,27 +23,27 @@ from bench.frames import (
     PUSH_PROMISE,
     RST_STREAM,
     SETTINGS,
-    envelope,
-    frame,
-    request_headers,
-    settings,
-    stateless_block,
-    window_update,
+    add_grpc_prefix,
+    build_request_headers,
+    encode_frame,
+    encode_settings,
+    encode_stateless_headers,
+    encode_window_update,
 )
 from fuzz import trees, wire
-from fuzz.chance import Chance
-from fuzz.doors.exchange import exchange
-from fuzz.doors.methods import method
-from fuzz.guarded import Guarded
+from fuzz.chance import ChoiceSource
+from fuzz.doors.exchange import send_and_receive
+from fuzz.doors.methods import pick_rpc
+from fuzz.guarded import AuthServerPairFixture
 from fuzz.servers import Server
-from fuzz.show import literal
+from fuzz.show import format_bytes_literal
 
-MOST: Final = 4 << 20
+MAX_CASE_BYTES: Final = 4 << 20
 """Bytes of a case."""
-TIMES: Final = (1, 2, 3, 10, 100, 1_000, 20_000)
-FAREWELL: Final = frame(PING, 0, 0, b"the last")
-ANSWERED: Final = frame(PING, ACK, 0, b"the last")
-ODD_HEADERS: Final[tuple[list[tuple[str, str]], ...]] = (
+REPEAT_COUNTS: Final = (1, 2, 3, 10, 100, 1_000, 20_000)
+FINAL_PING: Final = encode_frame(PING, 0, 0, b"the last")
+FINAL_PING_ACK: Final = encode_frame(PING, ACK, 0, b"the last")
+UNUSUAL_HEADERS: Final[tuple[list[tuple[str, str]], ...]] = (
     [],
     [("a", "b" * 5_000)],
     [("a", "b")] * 200,
@@ -57,7 +57,7 @@ ODD_HEADERS: Final[tuple[list[tuple[str, str]], ...]] = (
     [("token", "a\nb")],
     [("a-bin", "!")],
 )
-ODD_BLOCKS: Final = (
+INVALID_HEADER_BLOCKS: Final = (
     b"\x80",
     b"\xff\xff\xff\xff\xff\xff",
     b"\x3f\xe1\xff\xff\x7f",
@@ -67,150 +67,177 @@ ODD_BLOCKS: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Frames:
+class Http2Case:
     """Bytes after the preface, in pieces."""
 
     pieces: tuple[bytes, ...]
 
     @property
-    def what(self) -> str:
+    def description(self) -> str:
         return f"{sum(map(len, self.pieces))} bytes of HTTP/2"
 
-    def ask(self, server: Server) -> Any:
+    def run(self, server: Server) -> Any:
         try:
             with socket.create_connection(("127.0.0.1", server.port), timeout=10) as sock:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                got = exchange(sock, (PREFACE, *self.pieces, FAREWELL), _is_over)
+                received = send_and_receive(
+                    sock, (PREFACE, *self.pieces, FINAL_PING), _is_exchange_complete
+                )
         except OSError:
             return "refused"
-        return "goes on" if ANSWERED in got else "ended"
+        return "goes on" if FINAL_PING_ACK in received else "ended"
 
-    def differs(self, theirs: str, ours: str) -> str:
+    def describe_mismatch(self, expected: str, actual: str) -> str:
         """What a server puts up with is its own decision."""
         return ""
 
-    def program(self) -> str:
-        data = literal(b"".join((PREFACE, *self.pieces, FAREWELL)))
+    def format_reproducer(self) -> str:
+        data = format_bytes_literal(b"".join((PREFACE, *self.pieces, FINAL_PING)))
         return (
             "sock = socket.create_connection(('127.0.0.1', member.client_port))\n"
             f"sock.sendall({data})\nprint(sock.recv(65536))"
         )
 
 
-def _is_over(got: bytearray) -> bool:
+def _is_exchange_complete(received: bytearray) -> bool:
     """Whether the last ping was answered, or nobody will answer it."""
-    return ANSWERED in got or _has_goodbye(got)
+    return FINAL_PING_ACK in received or _has_goaway(received)
 
 
-def _has_goodbye(got: bytearray) -> bool:
+def _has_goaway(received: bytearray) -> bool:
     position = 0
-    while len(got) - position >= 9:
-        word, _, _ = HEAD.unpack_from(got, position)
+    while len(received) - position >= 9:
+        word, _, _ = FRAME_HEADER.unpack_from(received, position)
         if word & 255 == GOAWAY:
             return True
         position += 9 + (word >> 8)
     return False
 
 
-Framed = Callable[[int], bytes]
+FrameBuilder = Callable[[int], bytes]
 """What goes to a stream of this number."""
 
 
-class Http2:
+class Http2Target:
     name = "frames"
-    world = Guarded
+    create_fixture = AuthServerPairFixture
 
-    def make(self, chance: Chance) -> Frames:
-        parts = [settings({}) if not chance.often(3) else b""]
-        stream, room = 1, MOST
-        for _ in range(1 + chance.below(8)):
-            kind = chance.pick(KINDS)
-            framed = kind(chance)
-            for _ in range(chance.pick(TIMES)):
-                if room > 0:
-                    parts.append(framed(stream))
-                    room -= len(parts[-1])
+    def generate_case(self, choices: ChoiceSource) -> Http2Case:
+        parts = [encode_settings({}) if not choices.percent_chance(3) else b""]
+        stream, budget = 1, MAX_CASE_BYTES
+        for _ in range(1 + choices.int_below(8)):
+            generator = choices.pick(FRAME_GENERATORS)
+            build_frames = generator(choices)
+            for _ in range(choices.pick(REPEAT_COUNTS)):
+                if budget > 0:
+                    parts.append(build_frames(stream))
+                    budget -= len(parts[-1])
                     stream += 2
-        return Frames(chance.cuts(b"".join(parts), 20))
+        return Http2Case(choices.split_randomly(b"".join(parts), 20))
 
 
-def _call(chance: Chance) -> Framed:
+def _generate_call(choices: ChoiceSource) -> FrameBuilder:
     """A whole request, or the beginning of one."""
-    rpc = method(chance)
-    message = envelope(wire.written(chance, trees.made(chance, rpc.request))[:16_000])
-    headers = request_headers(rpc.path, "a")
-    if chance.often(20):
-        headers += chance.pick(ODD_HEADERS)
-    block = stateless_block(headers)[:16_000]
-    end = END_STREAM if not chance.often(20) else 0
+    rpc = pick_rpc(choices)
+    message = add_grpc_prefix(
+        wire.encode_message(choices, trees.generate_message(choices, rpc.request))[:16_000]
+    )
+    headers = build_request_headers(rpc.path, "a")
+    if choices.percent_chance(20):
+        headers += choices.pick(UNUSUAL_HEADERS)
+    block = encode_stateless_headers(headers)[:16_000]
+    end = END_STREAM if not choices.percent_chance(20) else 0
     return lambda stream: (
-        frame(HEADERS, END_HEADERS, stream, block) + frame(DATA, end, stream, message)
+        encode_frame(HEADERS, END_HEADERS, stream, block) + encode_frame(DATA, end, stream, message)
     )
 
 
-def _reset(chance: Chance) -> Framed:
+def _generate_reset_call(choices: ChoiceSource) -> FrameBuilder:
     """One that is given up at once."""
-    call, code = _call(chance), chance.below(20).to_bytes(4, "big")
-    return lambda stream: call(stream) + frame(RST_STREAM, 0, stream, code)
+    call, code = _generate_call(choices), choices.int_below(20).to_bytes(4, "big")
+    return lambda stream: call(stream) + encode_frame(RST_STREAM, 0, stream, code)
 
 
-def _login(chance: Chance) -> Framed:
+def _generate_failed_login(choices: ChoiceSource) -> FrameBuilder:
     """Somebody who does not know the password."""
-    block = stateless_block(request_headers("/etcdserverpb.Auth/Authenticate", "a"))
-    message = envelope(b"\x0a\x04root\x12\x02no")
+    block = encode_stateless_headers(build_request_headers("/etcdserverpb.Auth/Authenticate", "a"))
+    message = add_grpc_prefix(b"\x0a\x04root\x12\x02no")
     return lambda stream: (
-        frame(HEADERS, END_HEADERS, stream, block) + frame(DATA, END_STREAM, stream, message)
+        encode_frame(HEADERS, END_HEADERS, stream, block)
+        + encode_frame(DATA, END_STREAM, stream, message)
     )
 
 
-def _ping(chance: Chance) -> Framed:
-    return _same(frame(PING, 0, 0, b"12345678"))
+def _generate_ping(choices: ChoiceSource) -> FrameBuilder:
+    return _make_constant_builder(encode_frame(PING, 0, 0, b"12345678"))
 
 
-def _small_data(chance: Chance) -> Framed:
+def _generate_tiny_data_frame(choices: ChoiceSource) -> FrameBuilder:
     """Much of nothing, for a call that goes on."""
-    return _same(frame(DATA, 0, 1 + chance.below(5), b"\0"[: chance.below(2)]))
-
-
-def _settings(chance: Chance) -> Framed:
-    values = 0, 1, 65_535, 2**31 - 1, 2**32 - 1
-    return _same(settings({chance.below(8): chance.pick(values)}))
-
-
-def _window(chance: Chance) -> Framed:
-    return _same(window_update(chance.below(5), chance.pick((1, 0, 2**31 - 1, 2**32 - 1))))
-
-
-def _odd_block(chance: Chance) -> Framed:
-    block = chance.pick(ODD_BLOCKS)
-    return lambda stream: frame(HEADERS, END_HEADERS, stream, block)
-
-
-def _continued(chance: Chance) -> Framed:
-    """Headers that go on and on."""
-    times = chance.pick((1, 10, 1000))
-    return lambda stream: (
-        frame(HEADERS, 0, stream, b"\x83") + frame(CONTINUATION, 0, stream, b"") * times
+    return _make_constant_builder(
+        encode_frame(DATA, 0, 1 + choices.int_below(5), b"\0"[: choices.int_below(2)])
     )
 
 
-def _anything(chance: Chance) -> Framed:
+def _generate_settings(choices: ChoiceSource) -> FrameBuilder:
+    values = 0, 1, 65_535, 2**31 - 1, 2**32 - 1
+    return _make_constant_builder(encode_settings({choices.int_below(8): choices.pick(values)}))
+
+
+def _generate_window_update(choices: ChoiceSource) -> FrameBuilder:
+    return _make_constant_builder(
+        encode_window_update(choices.int_below(5), choices.pick((1, 0, 2**31 - 1, 2**32 - 1)))
+    )
+
+
+def _generate_invalid_header_block(choices: ChoiceSource) -> FrameBuilder:
+    block = choices.pick(INVALID_HEADER_BLOCKS)
+    return lambda stream: encode_frame(HEADERS, END_HEADERS, stream, block)
+
+
+def _generate_continuation_flood(choices: ChoiceSource) -> FrameBuilder:
+    """Headers that go on and on."""
+    times = choices.pick((1, 10, 1000))
+    return lambda stream: (
+        encode_frame(HEADERS, 0, stream, b"\x83")
+        + encode_frame(CONTINUATION, 0, stream, b"") * times
+    )
+
+
+def _generate_random_frame(choices: ChoiceSource) -> FrameBuilder:
     """Any kind of frame, with any flags."""
-    kind = chance.pick((PRIORITY, PUSH_PROMISE, GOAWAY, SETTINGS, DATA, HEADERS, 77))
-    payload = bytes(chance.below(256) for _ in range(chance.pick((0, 4, 5, 8, 20))))
-    return _same(frame(kind, chance.pick((0, PADDED, 255)), chance.below(9), payload))
+    kind = choices.pick((PRIORITY, PUSH_PROMISE, GOAWAY, SETTINGS, DATA, HEADERS, 77))
+    payload = bytes(choices.int_below(256) for _ in range(choices.pick((0, 4, 5, 8, 20))))
+    return _make_constant_builder(
+        encode_frame(kind, choices.pick((0, PADDED, 255)), choices.int_below(9), payload)
+    )
 
 
-def _garbage(chance: Chance) -> Framed:
-    return _same(chance.pick((b"\0", b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 9, PREFACE)))
+def _generate_garbage(choices: ChoiceSource) -> FrameBuilder:
+    return _make_constant_builder(
+        choices.pick((b"\0", b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 9, PREFACE))
+    )
 
 
-def _same(data: bytes) -> Framed:
+def _make_constant_builder(data: bytes) -> FrameBuilder:
     """Bytes that are not for one stream."""
     return lambda stream: data
 
 
-KINDS: Final = (
-    *(_call, _reset, _ping, _login, _small_data, _settings, _window),
-    *(_odd_block, _continued, _anything, _garbage),
+FRAME_GENERATORS: Final = (
+    *(
+        _generate_call,
+        _generate_reset_call,
+        _generate_ping,
+        _generate_failed_login,
+        _generate_tiny_data_frame,
+        _generate_settings,
+        _generate_window_update,
+    ),
+    *(
+        _generate_invalid_header_block,
+        _generate_continuation_flood,
+        _generate_random_frame,
+        _generate_garbage,
+    ),
 )

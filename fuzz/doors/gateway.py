@@ -3,35 +3,35 @@
 from __future__ import annotations
 
 from fuzz import text, trees
-from fuzz.chance import Chance
-from fuzz.doors.methods import method
-from fuzz.doors.talk import PATIENCE, QUIET, Talk
-from fuzz.pair import Pair
-from kvorum.member.api.methods import MethodKind, Rpc
+from fuzz.chance import ChoiceSource
+from fuzz.doors.methods import pick_rpc
+from fuzz.doors.talk import IDLE_TIMEOUT_SECONDS, RESPONSE_TIMEOUT_SECONDS, Http1Case
+from fuzz.pair import ServerPairFixture
+from kvorum.member.api.methods import MethodSpec, StreamingKind
 
 
-class Gateway:
+class JsonGatewayTarget:
     name = "json"
-    world = Pair
+    create_fixture = ServerPairFixture
 
-    def make(self, chance: Chance) -> Talk:
-        return posted(chance, method(chance, gateway=True))
+    def generate_case(self, choices: ChoiceSource) -> Http1Case:
+        return generate_gateway_request(choices, pick_rpc(choices, gateway=True))
 
 
-def posted(chance: Chance, rpc: Rpc, who: str = "") -> Talk:
+def generate_gateway_request(choices: ChoiceSource, rpc: MethodSpec, user: str = "") -> Http1Case:
     """A request for this method, sent by a user of a world that has some."""
-    body = text.body(chance, trees.made(chance, rpc.request))
-    head = f"POST {chance.pick(rpc.gateway)} HTTP/1.1\r\nHost: a\r\n"
-    if chance.often(10):
-        pieces = chance.cuts(chunked(chance, head, body), 5)
+    body = text.encode_body(choices, trees.generate_message(choices, rpc.request))
+    headers = f"POST {choices.pick(rpc.gateway_paths)} HTTP/1.1\r\nHost: a\r\n"
+    if choices.percent_chance(10):
+        pieces = choices.split_randomly(encode_chunked_request(choices, headers, body), 5)
     else:
-        whole = f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body
-        pieces = chance.cuts(whole, 5) if chance.often(10) else (whole,)
-    patience = PATIENCE if rpc.kind is MethodKind.UNARY else QUIET
-    return Talk(pieces, patience=patience, who=who)
+        request = f"{headers}Content-Length: {len(body)}\r\n\r\n".encode() + body
+        pieces = choices.split_randomly(request, 5) if choices.percent_chance(10) else (request,)
+    timeout = RESPONSE_TIMEOUT_SECONDS if rpc.kind is StreamingKind.UNARY else IDLE_TIMEOUT_SECONDS
+    return Http1Case(pieces, timeout=timeout, user=user)
 
 
-def chunked(chance: Chance, head: str, body: bytes) -> bytes:
+def encode_chunked_request(choices: ChoiceSource, headers: str, body: bytes) -> bytes:
     """The request with its body in chunks."""
-    parts = [b"%x\r\n%b\r\n" % (len(piece), piece) for piece in chance.cuts(body, 50)]
-    return b"".join((head.encode(), b"Transfer-Encoding: chunked\r\n\r\n", *parts, b"0\r\n\r\n"))
+    parts = [b"%x\r\n%b\r\n" % (len(piece), piece) for piece in choices.split_randomly(body, 50)]
+    return b"".join((headers.encode(), b"Transfer-Encoding: chunked\r\n\r\n", *parts, b"0\r\n\r\n"))

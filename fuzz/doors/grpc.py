@@ -9,83 +9,94 @@ from typing import Any, Final, cast
 from google.protobuf.message import DecodeError
 
 from fuzz import trees, wire
-from fuzz.chance import Chance
-from fuzz.doors.methods import method
-from fuzz.guarded import Guarded
-from fuzz.pair import Pair
+from fuzz.chance import ChoiceSource
+from fuzz.doors.methods import pick_rpc
+from fuzz.guarded import AuthServerPairFixture
+from fuzz.pair import ServerPairFixture
 from fuzz.servers import Server
-from fuzz.show import literal
-from fuzz.wanted import Outcome, grpc_alike
-from kvorum.member.api.methods import METHODS, MethodKind
+from fuzz.show import format_bytes_literal
+from fuzz.wanted import Outcome, grpc_outcomes_match
+from kvorum.member.api.methods import METHODS, StreamingKind
 from tests.e2e.auth.cases import USERS
-from tests.e2e.auth.pair import outcome
-from tests.harness.rpc import Reply
+from tests.e2e.auth.pair import normalize_response
+from tests.harness.rpc import RpcResult
 
-QUIET: Final = 0.2
+STREAM_TIMEOUT_SECONDS: Final = 0.2
 """Seconds after which a stream is not expected to say anything."""
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class GrpcCase:
     """One call."""
 
     path: str
     message: bytes
-    who: str = ""
+    user: str = ""
     """A user of a guarded pair, or nobody."""
 
     @property
-    def what(self) -> str:
+    def description(self) -> str:
         return f"{self.path} with {len(self.message)} bytes"
 
-    def ask(self, server: Server) -> Any:
-        client, token = server.client, server.tokens.get(self.who, "")
+    def run(self, server: Server) -> Any:
+        client, token = server.client, server.tokens.get(self.user, "")
         metadata = [("token", token)] if token else []
-        if METHODS[self.path].kind is MethodKind.UNARY:
-            return client.raw(self.path, self.message, metadata=metadata)
-        return client.exchange(self.path, self.message, timeout=QUIET, metadata=metadata)
+        if METHODS[self.path].kind is StreamingKind.UNARY:
+            return client.call_raw(self.path, self.message, metadata=metadata)
+        return client.get_first_stream_response(
+            self.path, self.message, timeout=STREAM_TIMEOUT_SECONDS, metadata=metadata
+        )
 
-    def differs(self, theirs: Reply, ours: Reply) -> str:
-        old, new = (_outcome(self.path, reply) for reply in (theirs, ours))
-        if grpc_alike(old, new):
+    def describe_mismatch(self, expected: RpcResult, actual: RpcResult) -> str:
+        old, new = (_normalize_reply(self.path, reply) for reply in (expected, actual))
+        if grpc_outcomes_match(old, new):
             return ""
         name = self.path.rpartition("/")[2]
         return f"{name}: {old[0]} {old[1][:80]} / {new[0]} {new[1][:80]}\n{old[2]}\n---\n{new[2]}"
 
-    def program(self) -> str:
-        way = "raw" if METHODS[self.path].kind is MethodKind.UNARY else "exchange"
-        who = f", metadata=[('token', {self.who}s)]" if self.who else ""
-        return f"Client(member.endpoint).{way}({self.path!r}, {literal(self.message)}{who})"
+    def format_reproducer(self) -> str:
+        client_method = "raw" if METHODS[self.path].kind is StreamingKind.UNARY else "exchange"
+        metadata = f", metadata=[('token', {self.user}s)]" if self.user else ""
+        return f"Client(member.endpoint).{client_method}({self.path!r}, {format_bytes_literal(self.message)}{metadata})"
 
 
-def _outcome(path: str, reply: Reply) -> Outcome:
+def _normalize_reply(path: str, reply: RpcResult) -> Outcome:
     """What has to be the same. A message can be nested deeper than the library here reads."""
     try:
-        return cast(Outcome, outcome(path, reply))
+        return cast(Outcome, normalize_response(path, reply))
     except DecodeError:
         return reply.code, reply.details, "unreadable"
 
 
-class Grpc:
+class GrpcTarget:
     name = "grpc"
-    world = Pair
+    create_fixture = ServerPairFixture
 
-    def __init__(self, odd: int = wire.ODD_SHARE, broken: Sequence[bytes] = wire.BROKEN) -> None:
-        self._odd = odd
-        self._broken = broken
+    def __init__(
+        self,
+        anomaly_percent: int = wire.ANOMALY_PERCENT,
+        malformed: Sequence[bytes] = wire.MALFORMED_FIELDS,
+    ) -> None:
+        self._anomaly_percent = anomaly_percent
+        self._malformed = malformed
 
-    def make(self, chance: Chance) -> Call:
-        rpc = method(chance)
-        message = wire.written(chance, trees.made(chance, rpc.request), self._odd, self._broken)
-        return Call(rpc.path, message)
+    def generate_case(self, choices: ChoiceSource) -> GrpcCase:
+        rpc = pick_rpc(choices)
+        message = wire.encode_message(
+            choices,
+            trees.generate_message(choices, rpc.request),
+            self._anomaly_percent,
+            self._malformed,
+        )
+        return GrpcCase(rpc.path, message)
 
 
-class Users(Grpc):
+class AuthenticatedGrpcTarget(GrpcTarget):
     """The same while users are checked, by all kinds of them."""
 
     name = "users"
-    world = Guarded
+    create_fixture = AuthServerPairFixture
 
-    def make(self, chance: Chance) -> Call:
-        who = chance.pick(("", *USERS))
-        return replace(super().make(chance), who=who)
+    def generate_case(self, choices: ChoiceSource) -> GrpcCase:
+        user = choices.pick(("", *USERS))
+        return replace(super().generate_case(choices), user=user)

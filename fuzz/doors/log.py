@@ -5,21 +5,25 @@ from __future__ import annotations
 from typing import Final
 
 from fuzz import wire
-from fuzz.case import Case
-from fuzz.chance import Chance
-from fuzz.doors.gateway import Gateway
-from fuzz.doors.grpc import Grpc
-from fuzz.mixed import Mixed
+from fuzz.case import FuzzCase
+from fuzz.chance import ChoiceSource
+from fuzz.doors.gateway import JsonGatewayTarget
+from fuzz.doors.grpc import GrpcTarget
+from fuzz.mixed import MixedClusterFixture
 
-ODD: Final = 40
+ANOMALY_PERCENT: Final = 40
 """How many of a hundred messages have something in them that a member may not be able to read."""
 
-BROKEN: Final = (wire.TOO_LONG, *wire.BROKEN)
+MALFORMED_FIELDS: Final = (wire.OVERSIZED_VARINT, *wire.MALFORMED_FIELDS)
 
 
-class Log:
+class ReplicationTarget:
     name = "log"
-    world = Mixed
+    create_fixture = MixedClusterFixture
 
-    def make(self, chance: Chance) -> Case:
-        return Gateway().make(chance) if chance.often(20) else Grpc(ODD, BROKEN).make(chance)
+    def generate_case(self, choices: ChoiceSource) -> FuzzCase:
+        return (
+            JsonGatewayTarget().generate_case(choices)
+            if choices.percent_chance(20)
+            else GrpcTarget(ANOMALY_PERCENT, MALFORMED_FIELDS).generate_case(choices)
+        )

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from fuzz.chance import Chance
-from kvorum.member.api.methods import METHODS, Rpc
+from fuzz.chance import ChoiceSource
+from kvorum.member.api.methods import METHODS, MethodSpec
 
-LEFT_OUT: Final = frozenset(
+EXCLUDED_METHODS: Final = frozenset(
     (
         "MemberAdd",  # one that never starts, and the cluster has no quorum any more
         "Lock",  # waits, and has the lease's number in the key's name
@@ -20,19 +20,19 @@ LEFT_OUT: Final = frozenset(
 )
 """What two servers cannot be asked side by side, over and over."""
 
-COMPARED: Final = tuple(rpc for rpc in METHODS.values() if rpc.name not in LEFT_OUT)
-ON_KEYS: Final = tuple(rpc for rpc in COMPARED if rpc.service == "etcdserverpb.KV")
-MIXED: Final = tuple(rpc for rpc in ON_KEYS if rpc.name == "Txn")
+COMPARED_RPCS: Final = tuple(rpc for rpc in METHODS.values() if rpc.name not in EXCLUDED_METHODS)
+KV_RPCS: Final = tuple(rpc for rpc in COMPARED_RPCS if rpc.service == "etcdserverpb.KV")
+TXN_RPCS: Final = tuple(rpc for rpc in KV_RPCS if rpc.name == "Txn")
 """What can have all of these in it."""
-INSIGHT: Final = tuple(rpc for rpc in COMPARED if rpc.service == "insightpb.Insight")
+INSIGHT_RPCS: Final = tuple(rpc for rpc in COMPARED_RPCS if rpc.service == "insightpb.Insight")
 
 
-def method(chance: Chance, gateway: bool = False) -> Rpc:
+def pick_rpc(choices: ChoiceSource, gateway: bool = False) -> MethodSpec:
     """One of them; every other time one on keys, which has the most to try."""
-    rows = ON_KEYS if chance.often(50) else COMPARED
-    return chance.pick([rpc for rpc in rows if rpc.gateway or not gateway])
+    candidates = KV_RPCS if choices.percent_chance(50) else COMPARED_RPCS
+    return choices.pick([rpc for rpc in candidates if rpc.gateway_paths or not gateway])
 
 
-def dear(chance: Chance) -> Rpc:
+def pick_expensive_rpc(choices: ChoiceSource) -> MethodSpec:
     """One that may cause much work: most read many keys, or ask what the dashboard asks."""
-    return chance.pick(chance.pick((ON_KEYS, MIXED, INSIGHT, COMPARED)))
+    return choices.pick(choices.pick((KV_RPCS, TXN_RPCS, INSIGHT_RPCS, COMPARED_RPCS)))

@@ -5,51 +5,53 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final
 
-from fuzz.chance import Chance
-from fuzz.doors.talk import Talk
+from fuzz.chance import ChoiceSource
+from fuzz.doors.talk import Http1Case
 from fuzz.servers import Server
 
-OWN: Final = ("127.0.0.1", "localhost", "a.localhost", "[::1]")
+LOCAL_HOSTS: Final = ("127.0.0.1", "localhost", "a.localhost", "[::1]")
 """Names that can only stand for this machine."""
-FOREIGN: Final = ("a.example", "localhost.example", "127.0.0.1.example", "")
+UNTRUSTED_HOSTS: Final = ("a.example", "localhost.example", "127.0.0.1.example", "")
 """Names that anybody may own, and let resolve to a member."""
-BODY: Final = b'{"key":"YQ=="}'
+RANGE_BODY: Final = b'{"key":"YQ=="}'
 
 
 @dataclass(frozen=True, slots=True)
-class FromPage:
-    """A page from ``site`` asks the member, which it calls ``host``."""
+class CrossOriginCase:
+    """A page from ``origin`` asks the member, which it calls ``host``."""
 
-    site: str
+    origin: str
     host: str
 
     @property
-    def what(self) -> str:
-        return f"a page from {self.site or 'nowhere'} asks {self.host}"
+    def description(self) -> str:
+        return f"a page from {self.origin or 'nowhere'} asks {self.host}"
 
-    def ask(self, server: Server) -> Any:
-        return self._talk(server.port).ask(server)
+    def run(self, server: Server) -> Any:
+        return self._build_http_case(server.port).run(server)
 
-    def _talk(self, port: int) -> Talk:
+    def _build_http_case(self, port: int) -> Http1Case:
         lines = (
             "POST /v3/kv/range HTTP/1.1",
             f"Host: {self.host}:{port}",
-            f"Origin: {f'http://{self.site}:{port}' if self.site else 'null'}",
-            f"Content-Length: {len(BODY)}",
+            f"Origin: {f'http://{self.origin}:{port}' if self.origin else 'null'}",
+            f"Content-Length: {len(RANGE_BODY)}",
         )
-        return Talk(("\r\n".join((*lines, "", "")).encode() + BODY,))
+        return Http1Case(("\r\n".join((*lines, "", "")).encode() + RANGE_BODY,))
 
-    def differs(self, theirs: Any, ours: Any) -> str:
+    def describe_mismatch(self, expected: Any, actual: Any) -> str:
         """etcd answers every page. A member of ours answers only its own."""
-        is_own = self.site == self.host and self.site in OWN
-        if isinstance(ours, str) or (ours.status == 200) == is_own:
+        is_trusted = self.origin == self.host and self.origin in LOCAL_HOSTS
+        if isinstance(actual, str) or (actual.status == 200) == is_trusted:
             return ""
-        return f"{'its own' if is_own else 'a foreign'} page gets {ours.status}\n{ours}"
+        return f"{'its own' if is_trusted else 'a foreign'} page gets {actual.status}\n{actual}"
 
-    def program(self) -> str:
-        return self._talk(2379).program()
+    def format_reproducer(self) -> str:
+        return self._build_http_case(2379).format_reproducer()
 
 
-def from_page(chance: Chance) -> FromPage:
-    site = chance.pick(OWN if chance.often(30) else FOREIGN)
-    return FromPage(site, site if site and chance.often(70) else chance.pick(OWN))
+def generate_cross_origin_case(choices: ChoiceSource) -> CrossOriginCase:
+    origin = choices.pick(LOCAL_HOSTS if choices.percent_chance(30) else UNTRUSTED_HOSTS)
+    return CrossOriginCase(
+        origin, origin if origin and choices.percent_chance(70) else choices.pick(LOCAL_HOSTS)
+    )

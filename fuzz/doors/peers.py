@@ -8,9 +8,9 @@ from typing import Any, Final
 from google.protobuf.message import Message
 
 from fuzz import trees, wire
-from fuzz.chance import Chance
-from fuzz.doors.talk import Talk
-from fuzz.pair import Pair
+from fuzz.chance import ChoiceSource
+from fuzz.doors.talk import Http1Case
+from fuzz.pair import ServerPairFixture
 from fuzz.servers import Server
 from kvorum.common.pb import leasepb, raftpb
 
@@ -25,17 +25,19 @@ PATHS: Final = (
     *("/raft/stream/x/1", "/members", "/members/promote/1", "/leases", "/leases/internal"),
     *("/version", "/members/hashkv", "/downgrade/enabled", "/raft/stream/msgapp/zz", "/"),
 )
-KINDS: Final[tuple[type[Message], ...]] = (
+MESSAGE_TYPES: Final[tuple[type[Message], ...]] = (
     raftpb.Message,
     leasepb.LeaseInternalRequest,
     raftpb.Entry,
 )
-TO: Final = wire.varint(raftpb.Message.DESCRIPTOR.fields_by_name["to"].number << 3)
-TERM: Final = wire.varint(raftpb.Message.DESCRIPTOR.fields_by_name["term"].number << 3)
-CLUSTER: Final = "<cluster>"
-MEMBER: Final = "<member>"
+TO_FIELD_TAG: Final = wire.encode_varint(raftpb.Message.DESCRIPTOR.fields_by_name["to"].number << 3)
+TERM_FIELD_TAG: Final = wire.encode_varint(
+    raftpb.Message.DESCRIPTOR.fields_by_name["term"].number << 3
+)
+CLUSTER_PLACEHOLDER: Final = "<cluster>"
+MEMBER_PLACEHOLDER: Final = "<member>"
 """Stand for the ids of the member that is asked, which is known only then."""
-HEADS: Final = (
+EXTRA_HEADERS: Final = (
     *("X-Server-From: 1", "X-Server-From: 0", "X-Server-From: zz", "X-Server-Version: 3.7.0"),
     *("X-Server-Version: 2.0.0", "X-Server-Version: x", "X-Min-Cluster-Version: 9.9.9"),
     *("X-Raft-To: <member>", "X-Raft-To: 1", "X-PeerURLs: http://127.0.0.1:1", "X-PeerURLs: \xff"),
@@ -44,60 +46,70 @@ HEADS: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Peer:
+class PeerRequestCase:
     """A request as another member may make it. One that is ``addressed`` is a message of raft's:
-    to the member that is asked, and of a term so much ``later`` than the present one."""
+    to the member that is asked, and of a term so much ``term_offset`` than the present one."""
 
-    head: str
+    headers: str
     body: bytes
     addressed: bool
-    later: int
+    term_offset: int
 
     @property
-    def what(self) -> str:
-        return self.head.partition("\r\n")[0]
+    def description(self) -> str:
+        return self.headers.partition("\r\n")[0]
 
-    def ask(self, server: Server) -> Any:
-        return self._talk(*server.ids).ask(server)
+    def run(self, server: Server) -> Any:
+        return self._build_http_case(*server.ids).run(server)
 
-    def _talk(self, cluster: int, member: int, term: int) -> Talk:
+    def _build_http_case(self, cluster_id: int, member_id: int, term: int) -> Http1Case:
         body = self.body
         if self.addressed:
-            body += TO + wire.varint(member) + TERM + wire.varint(term + self.later)
-        head = self.head.replace(CLUSTER, f"{cluster:x}").replace(MEMBER, f"{member:x}")
-        whole = f"{head}Content-Length: {len(body)}\r\n\r\n".encode("latin-1") + body
-        verb = head.partition(" ")[0]
-        return Talk((whole,), verb, compared=False, peer=True)
+            body += (
+                TO_FIELD_TAG
+                + wire.encode_varint(member_id)
+                + TERM_FIELD_TAG
+                + wire.encode_varint(term + self.term_offset)
+            )
+        headers = self.headers.replace(CLUSTER_PLACEHOLDER, f"{cluster_id:x}").replace(
+            MEMBER_PLACEHOLDER, f"{member_id:x}"
+        )
+        request = f"{headers}Content-Length: {len(body)}\r\n\r\n".encode("latin-1") + body
+        verb = headers.partition(" ")[0]
+        return Http1Case((request,), verb, compared=False, use_peer_port=True)
 
-    def differs(self, theirs: Any, ours: Any) -> str:
+    def describe_mismatch(self, expected: Any, actual: Any) -> str:
         """What is put up with from members is each server's own decision."""
         return ""
 
-    def program(self) -> str:
-        return f"# {CLUSTER}: of the cluster, {MEMBER} and 1: of the member\n" + self._talk(
-            0, 1, 2
-        ).program().replace("X-Etcd-Cluster-ID: 0", f"X-Etcd-Cluster-ID: {CLUSTER}")
+    def format_reproducer(self) -> str:
+        return (
+            f"# {CLUSTER_PLACEHOLDER}: of the cluster, {MEMBER_PLACEHOLDER} and 1: of the member\n"
+            + self._build_http_case(0, 1, 2)
+            .format_reproducer()
+            .replace("X-Etcd-Cluster-ID: 0", f"X-Etcd-Cluster-ID: {CLUSTER_PLACEHOLDER}")
+        )
 
 
-class Peers:
+class PeerPortTarget:
     name = "peers"
-    world = Pair
+    create_fixture = ServerPairFixture
 
-    def make(self, chance: Chance) -> Peer:
-        kind: type[Message] = raftpb.Message
+    def generate_case(self, choices: ChoiceSource) -> PeerRequestCase:
+        message_type: type[Message] = raftpb.Message
         path = "/raft"
-        if not chance.often(75):
-            kind, path = chance.pick(KINDS), chance.pick(PATHS)
-        body = wire.written(chance, trees.made(chance, kind))
-        lines = [f"{'GET' if chance.often(20) else 'POST'} {path} HTTP/1.1", "Host: a"]
-        if not chance.often(10):
-            lines += [f"X-Etcd-Cluster-ID: {CLUSTER}", "X-Server-From: 1"]
+        if not choices.percent_chance(75):
+            message_type, path = choices.pick(MESSAGE_TYPES), choices.pick(PATHS)
+        body = wire.encode_message(choices, trees.generate_message(choices, message_type))
+        lines = [f"{'GET' if choices.percent_chance(20) else 'POST'} {path} HTTP/1.1", "Host: a"]
+        if not choices.percent_chance(10):
+            lines += [f"X-Etcd-Cluster-ID: {CLUSTER_PLACEHOLDER}", "X-Server-From: 1"]
             lines += ["X-Server-Version: 3.7.0", "X-Min-Cluster-Version: 3.0.0"]
-        if chance.often(30):
-            lines += [chance.pick(HEADS) for _ in range(1 + chance.below(4))]
-        return Peer(
+        if choices.percent_chance(30):
+            lines += [choices.pick(EXTRA_HEADERS) for _ in range(1 + choices.int_below(4))]
+        return PeerRequestCase(
             "\r\n".join((*lines, "")),
             body,
-            path == "/raft" and not chance.often(10),
-            chance.below(3),
+            path == "/raft" and not choices.percent_chance(10),
+            choices.int_below(3),
         )

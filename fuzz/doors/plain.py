@@ -4,29 +4,29 @@ from __future__ import annotations
 
 from typing import Final
 
-from fuzz.case import Case
-from fuzz.chance import Chance
-from fuzz.doors.pages import from_page
-from fuzz.doors.talk import Ending, Talk
-from fuzz.pair import Pair
+from fuzz.case import FuzzCase
+from fuzz.chance import ChoiceSource
+from fuzz.doors.pages import generate_cross_origin_case
+from fuzz.doors.talk import ClientCloseMode, Http1Case
+from fuzz.pair import ServerPairFixture
 from kvorum.member.api.methods import METHODS
 
 PATHS: Final = (
     *("/", "/health", "/version", "/readyz", "/livez", "/v3", "/v3/", "/v3beta/kv/range"),
     *("/v2/keys", "/debug/vars", "/config/local/log", "*", "", "http://a/version"),
 )
-GATEWAY: Final = tuple(path for rpc in METHODS.values() for path in rpc.gateway)
-ODD: Final = (
+GATEWAY_PATHS: Final = tuple(path for rpc in METHODS.values() for path in rpc.gateway_paths)
+UNUSUAL_PATH_PARTS: Final = (
     *("/", "//", "%0a", "%0d%0aX:%20a", "%00", "%", "%zz", "%2f", "%2e%2e/", "..", "."),
     *("\u20ac", "%e2%82%ac", "%ff", "\xff", "?", "?a=b&c", "#a", ";", "\\", " ", "\t", "\x01"),
     *("a" * 5_000, "a" * 70_000, "/a" * 500, "+", ":", "[", "{}", '"', "<b>"),
 )
 VERBS: Final = ("GET", "POST", "HEAD", "OPTIONS", "PUT", "DELETE", "PRI", "CONNECT", "get", "\xff")
-SHORT: Final = 1_000
+MAX_TYPED_PATH_LENGTH: Final = 1_000
 """Characters of a path that somebody types."""
-SANE: Final = 6
+COMPARED_VERB_COUNT: Final = 6
 """So many of them are compared. How much a server puts up with is its own decision."""
-HEADS: Final = (
+EXTRA_HEADERS: Final = (
     *("Content-Length: 0", "Content-Length: -1", "Content-Length: 5", "Transfer-Encoding: x"),
     *("Transfer-Encoding: chunked", "Expect: 100-continue", "Connection: close", "Host: b"),
     *("Upgrade: h2c", "Upgrade: websocket", "Range: bytes=0-", "Origin: http://a", " a: b", "a"),
@@ -34,25 +34,38 @@ HEADS: Final = (
 )
 
 
-class Plain:
+class Http1Target:
     name = "http"
-    world = Pair
+    create_fixture = ServerPairFixture
 
-    def make(self, chance: Chance) -> Case:
-        if chance.often(5):
-            return from_page(chance)
-        path = chance.pick(GATEWAY if chance.often(30) else PATHS)
-        for _ in range(chance.below(4)):
-            at = len(path) - min(chance.below(len(path) + 1), len(path))
-            path = path[:at] + chance.pick(ODD) + path[at:]
-        verb = chance.pick(VERBS) if chance.often(20) else "GET"
-        heads = [chance.pick(HEADS) for _ in range(chance.below(3))] if chance.often(20) else []
-        lines = [f"{verb} {path} HTTP/1.1", "Host: a", *heads, "", ""]
-        end = "\n" if chance.often(10) and len(path) < SHORT else "\r\n"
-        whole = end.join(lines).encode("utf-8" if chance.often(50) else "latin-1", "replace")
-        if chance.often(5):
-            half = whole[: chance.below(len(whole) + 1)]
-            ending = chance.pick((Ending.SILENT, Ending.RESET))
-            return Talk((half,), verb, ending, compared=False)
-        sane = verb in VERBS[:SANE] and whole.isascii() and not heads
-        return Talk((whole,), verb, Ending.SILENT if heads else Ending.ANSWERED, compared=sane)
+    def generate_case(self, choices: ChoiceSource) -> FuzzCase:
+        if choices.percent_chance(5):
+            return generate_cross_origin_case(choices)
+        path = choices.pick(GATEWAY_PATHS if choices.percent_chance(30) else PATHS)
+        for _ in range(choices.int_below(4)):
+            offset = len(path) - min(choices.int_below(len(path) + 1), len(path))
+            path = path[:offset] + choices.pick(UNUSUAL_PATH_PARTS) + path[offset:]
+        verb = choices.pick(VERBS) if choices.percent_chance(20) else "GET"
+        headers = (
+            [choices.pick(EXTRA_HEADERS) for _ in range(choices.int_below(3))]
+            if choices.percent_chance(20)
+            else []
+        )
+        lines = [f"{verb} {path} HTTP/1.1", "Host: a", *headers, "", ""]
+        newline = (
+            "\n" if choices.percent_chance(10) and len(path) < MAX_TYPED_PATH_LENGTH else "\r\n"
+        )
+        request = newline.join(lines).encode(
+            "utf-8" if choices.percent_chance(50) else "latin-1", "replace"
+        )
+        if choices.percent_chance(5):
+            truncated = request[: choices.int_below(len(request) + 1)]
+            close_mode = choices.pick((ClientCloseMode.HALF_CLOSE, ClientCloseMode.RESET))
+            return Http1Case((truncated,), verb, close_mode, compared=False)
+        is_comparable = verb in VERBS[:COMPARED_VERB_COUNT] and request.isascii() and not headers
+        return Http1Case(
+            (request,),
+            verb,
+            ClientCloseMode.HALF_CLOSE if headers else ClientCloseMode.AFTER_RESPONSE,
+            compared=is_comparable,
+        )

@@ -5,32 +5,38 @@ from __future__ import annotations
 from typing import Final
 
 from fuzz import trees, wire
-from fuzz.case import Case
-from fuzz.chance import Chance
-from fuzz.confided import GUEST, PLACES, Confided, Search
-from fuzz.doors.gateway import posted
-from fuzz.doors.grpc import Call
-from fuzz.doors.methods import dear
-from fuzz.doors.talk import Talk
+from fuzz.case import FuzzCase
+from fuzz.chance import ChoiceSource
+from fuzz.confided import GUEST_USER, SEARCH_LOCATIONS, SecretLeakFixture, SecretSearchCase
+from fuzz.doors.gateway import generate_gateway_request
+from fuzz.doors.grpc import GrpcCase
+from fuzz.doors.methods import pick_expensive_rpc
+from fuzz.doors.talk import Http1Case
 
-PAGES: Final = (
+HTTP_PATHS: Final = (
     *("/debug/vars", "/metrics", "/health", "/version", "/readyz?verbose", "/livez?verbose", "/"),
     *("/debug/pprof/cmdline", "/debug/pprof/goroutine", "/config/local/log", "/members"),
 )
 
 
-class Secrets:
+class SecretLeakTarget:
     name = "secrets"
-    world = Confided
+    create_fixture = SecretLeakFixture
 
-    def make(self, chance: Chance) -> Case:
-        who = chance.pick((GUEST, GUEST, ""))
-        if chance.often(10):
-            line = f"GET {chance.pick(PAGES)} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
-            return Talk((line.encode(),), "GET", who=who)
-        if chance.often(3):
-            return Search(chance.pick(PLACES))
-        rpc = dear(chance)
-        if rpc.gateway and chance.often(30):
-            return posted(chance, rpc, who)
-        return Call(rpc.path, wire.written(chance, trees.made(chance, rpc.request)), who)
+    def generate_case(self, choices: ChoiceSource) -> FuzzCase:
+        user = choices.pick((GUEST_USER, GUEST_USER, ""))
+        if choices.percent_chance(10):
+            request = (
+                f"GET {choices.pick(HTTP_PATHS)} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
+            )
+            return Http1Case((request.encode(),), "GET", user=user)
+        if choices.percent_chance(3):
+            return SecretSearchCase(choices.pick(SEARCH_LOCATIONS))
+        rpc = pick_expensive_rpc(choices)
+        if rpc.gateway_paths and choices.percent_chance(30):
+            return generate_gateway_request(choices, rpc, user)
+        return GrpcCase(
+            rpc.path,
+            wire.encode_message(choices, trees.generate_message(choices, rpc.request)),
+            user,
+        )

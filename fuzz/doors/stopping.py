@@ -11,86 +11,88 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from fuzz.chance import Chance
-from fuzz.prepared import TOGETHER, puts
-from fuzz.stopped import Stopped
-from tests.harness.rpc import Client
+from fuzz.chance import ChoiceSource
+from fuzz.prepared import PUTS_PER_TXN, build_put_txns
+from fuzz.stopped import DataDirFixture
+from tests.harness.rpc import GrpcClient
 
 TXN: Final = "/etcdserverpb.KV/Txn"
-KEYS: Final = (0, 1_000, 45_000)
+KEY_COUNTS: Final = (0, 1_000, 45_000)
 """After some 30,000 changes a member writes its index."""
-SECONDS: Final = 20.0
+SHUTDOWN_TIMEOUT_SECONDS: Final = 20.0
 """A member that stops does not wait for its helpers."""
-LOOK: Final = 0.005
+POLL_INTERVAL_SECONDS: Final = 0.005
 """Seconds between two looks for new processes."""
 
 
 @dataclass(frozen=True, slots=True)
-class Stopping:
-    """``keys`` are written, then the member gets SIGTERM. If it ``hangs``, so do all processes that
+class ShutdownCase:
+    """``key_count`` are written, then the member gets SIGTERM. If it ``freeze_children``, so do all processes that
     it has started."""
 
-    keys: int
-    hangs: bool
+    key_count: int
+    freeze_children: bool
 
     @property
-    def what(self) -> str:
-        return f"SIGTERM after {self.keys} keys{', while its helpers hang' if self.hangs else ''}"
+    def description(self) -> str:
+        return f"SIGTERM after {self.key_count} keys{', while its helpers hang' if self.freeze_children else ''}"
 
-    def ask(self, server: Any) -> bool:
+    def run(self, server: Any) -> bool:
         """Whether the member has ended in time."""
-        assert isinstance(server, Stopped)
-        server.renew()
+        assert isinstance(server, DataDirFixture)
+        server.reset_files()
         member = server.member
         member.start()
         assert member.process is not None
-        helpers = _Helpers(member.process.pid)
-        if self.hangs:
-            helpers.start()
+        freezer = _ChildProcessFreezer(member.process.pid)
+        if self.freeze_children:
+            freezer.start()
         try:
-            with Client(member.endpoint) as client:
-                client.at_once(TXN, list(puts(b"more/", self.keys, TOGETHER)))
+            with GrpcClient(member.endpoint) as client:
+                client.call_concurrently(
+                    TXN, list(build_put_txns(b"more/", self.key_count, PUTS_PER_TXN))
+                )
             member.process.send_signal(signal.SIGTERM)
-            member.wait_exit(timeout=SECONDS)
+            member.wait_exit(timeout=SHUTDOWN_TIMEOUT_SECONDS)
         except subprocess.TimeoutExpired:
             member.kill()
             return False
         finally:
-            helpers.close()
+            freezer.close()
         return True
 
-    def differs(self, theirs: Any, ours: bool) -> str:
-        return "" if ours else "SIGTERM does not end a member"
+    def describe_mismatch(self, expected: Any, actual: bool) -> str:
+        return "" if actual else "SIGTERM does not end a member"
 
-    def program(self) -> str:
+    def format_reproducer(self) -> str:
         return repr(self)
 
 
-class _Helpers(threading.Thread):
+class _ChildProcessFreezer(threading.Thread):
     """Stops the processes that a member starts, as soon as they are there."""
 
     def __init__(self, pid: int) -> None:
         super().__init__(daemon=True)
-        self._tasks = Path(f"/proc/{pid}/task")
-        self._stopped: set[int] = set()
-        self._over = threading.Event()
+        self._task_dir = Path(f"/proc/{pid}/task")
+        self._frozen_pids: set[int] = set()
+        self._closed = threading.Event()
 
     def run(self) -> None:
-        while not self._over.wait(LOOK):
+        while not self._closed.wait(POLL_INTERVAL_SECONDS):
             with suppress(OSError):  # a thread, a process or the member has ended
-                for children in self._tasks.glob("*/children"):
+                for children in self._task_dir.glob("*/children"):
                     for pid in map(int, children.read_text().split()):
                         os.kill(pid, signal.SIGSTOP)
-                        self._stopped.add(pid)
+                        self._frozen_pids.add(pid)
 
     def close(self) -> None:
-        self._over.set()
+        self._closed.set()
         if self.is_alive():
             self.join()
-        for pid in self._stopped:
+        for pid in self._frozen_pids:
             with suppress(OSError):
                 os.kill(pid, signal.SIGKILL)
 
 
-def stopping(chance: Chance) -> Stopping:
-    return Stopping(chance.pick(KEYS), chance.often(50))
+def generate_shutdown_case(choices: ChoiceSource) -> ShutdownCase:
+    return ShutdownCase(choices.pick(KEY_COUNTS), choices.percent_chance(50))

@@ -10,16 +10,16 @@ from pathlib import Path
 from typing import Any, Final
 
 from fuzz import trees, wire
-from fuzz.case import Case, Wrong
-from fuzz.chance import Chance
-from fuzz.doors.grpc import Call
-from fuzz.servers import Kvorum
-from fuzz.stopped import End, judged
-from fuzz.world import Means
+from fuzz.case import FuzzCase, Violation
+from fuzz.chance import ChoiceSource
+from fuzz.doors.grpc import GrpcCase
+from fuzz.servers import KvorumServer
+from fuzz.stopped import ProcessResult, describe_abnormal_exit
+from fuzz.world import FixtureConfig
 from kvorum.member.api.methods import METHODS
-from tests.harness.forked import run_tool
+from tests.harness.forked import run_cli_tool
 
-WRITES: Final = tuple(
+WRITE_RPCS: Final = tuple(
     METHODS[f"/etcdserverpb.{name}"]
     for name in ("KV/Put", "KV/Txn", "Lease/LeaseGrant", "Auth/UserAdd", "Auth/RoleAdd")
 )
@@ -28,77 +28,81 @@ COMMANDS: Final = (
     *(("tree", "--depth=1"), ("export",), ("export", "--as=yaml"), ("top", "--once")),
 )
 """Not those of etcdctl, which print keys and values as they are."""
-UNSAFE: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
+CONTROL_CHARACTERS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
 """Characters by which a key could hide a line, or fake one."""
 
 
-class Terminal:
+class CtlFixture:
     """A member, and an operator who looks at it."""
 
-    def __init__(self, folder: Path, means: Means) -> None:
-        self._means = means
-        self._member = Kvorum(means.template, folder / "kvorum")
-        self._member.ready()
+    def __init__(self, directory: Path, config: FixtureConfig) -> None:
+        self._config = config
+        self._member = KvorumServer(config.forkserver, directory / "kvorum")
+        self._member.wait_ready()
         self.client, self.tokens = self._member.client, dict[str, str]()
 
-    def run(self, words: tuple[str, ...]) -> End:
+    def run_ctl(self, args: tuple[str, ...]) -> ProcessResult:
         """Run a command of kvorumctl."""
-        command = [*self._means.program("kvorumctl"), *words]
+        command = [*self._config.build_command("kvorumctl"), *args]
         try:
-            done = run_tool([*command, f"--endpoints=127.0.0.1:{self._member.port}"], os.environ)
+            result = run_cli_tool(
+                [*command, f"--endpoints=127.0.0.1:{self._member.port}"], os.environ
+            )
         except subprocess.TimeoutExpired:
-            return End(None, "")
-        return End(done.code, done.out + done.errors, done.memory)
+            return ProcessResult(None, "")
+        return ProcessResult(result.code, result.stdout + result.stderr, result.peak_memory_mib)
 
-    def put(self, case: Case) -> Wrong | None:
+    def run_case(self, case: FuzzCase) -> Violation | None:
         server: Any = self
-        how = case.differs(None, case.ask(server))
-        return Wrong(how.partition("\n")[0], case.what, how) if how else None
+        mismatch = case.describe_mismatch(None, case.run(server))
+        return (
+            Violation(mismatch.partition("\n")[0], case.description, mismatch) if mismatch else None
+        )
 
-    def usable(self) -> bool:
-        return not self._member.ended()
+    def is_usable(self) -> bool:
+        return not self._member.get_failure()
 
     def close(self) -> None:
         self._member.close()
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class TerminalEscapeCase:
     """Some writes, and a command that shows what has become of them."""
 
-    writes: tuple[Call, ...]
-    words: tuple[str, ...]
+    writes: tuple[GrpcCase, ...]
+    args: tuple[str, ...]
 
     @property
-    def what(self) -> str:
-        return f"kvorumctl {self.words[0]}"
+    def description(self) -> str:
+        return f"kvorumctl {self.args[0]}"
 
-    def ask(self, server: Any) -> End:
+    def run(self, server: Any) -> ProcessResult:
         for write in self.writes:
-            write.ask(server)
-        end: End = server.run(self.words)
-        return end
+            write.run(server)
+        result: ProcessResult = server.run_ctl(self.args)
+        return result
 
-    def differs(self, theirs: Any, ours: End) -> str:
-        found = UNSAFE.search(ours.said)
-        if found is None:
-            return judged(ours)
-        around = ours.said[max(0, found.start() - 100) : found.end() + 100]
-        return f"control characters reach the terminal\n{around!r}"
+    def describe_mismatch(self, expected: Any, actual: ProcessResult) -> str:
+        match = CONTROL_CHARACTERS.search(actual.output)
+        if match is None:
+            return describe_abnormal_exit(actual)
+        context = actual.output[max(0, match.start() - 100) : match.end() + 100]
+        return f"control characters reach the terminal\n{context!r}"
 
-    def program(self) -> str:
-        writes = "\n".join(write.program() for write in self.writes)
-        return f"{writes}\n# kvorumctl {' '.join(map(repr, self.words))}"
+    def format_reproducer(self) -> str:
+        writes = "\n".join(write.format_reproducer() for write in self.writes)
+        return f"{writes}\n# kvorumctl {' '.join(map(repr, self.args))}"
 
 
-class Shown:
+class TerminalEscapeTarget:
     name = "terminal"
-    world = Terminal
+    create_fixture = CtlFixture
 
-    def make(self, chance: Chance) -> Look:
+    def generate_case(self, choices: ChoiceSource) -> TerminalEscapeCase:
         writes = []
-        for _ in range(1 + chance.below(5)):
-            rpc = chance.pick(WRITES)
-            message = wire.written(chance, trees.made(chance, rpc.request))
-            writes.append(Call(rpc.path, message))
-        return Look(tuple(writes), chance.pick(COMMANDS))
+        for _ in range(1 + choices.int_below(5)):
+            rpc = choices.pick(WRITE_RPCS)
+            message = wire.encode_message(choices, trees.generate_message(choices, rpc.request))
+            writes.append(GrpcCase(rpc.path, message))
+        return TerminalEscapeCase(tuple(writes), choices.pick(COMMANDS))

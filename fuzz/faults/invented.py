@@ -5,150 +5,152 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from fuzz.faults.plant import fault, replace
+from fuzz.faults.plant import patch_attribute, register_mutation
 from kvorum.member.api.gateway import answers, reading
-from kvorum.member.api.gateway.websocket import SocketReader
+from kvorum.member.api.gateway.websocket import WebSocketReader
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.apply.entries import StateMachine
 from kvorum.member.server.consensus import proposer
 from kvorum.member.server.consensus.message_filter import MessageFilter
-from kvorum.member.server.kv.compares import Compares
-from kvorum.member.server.users.passwords import Passwords
+from kvorum.member.server.kv.compares import CompareEvaluator
+from kvorum.member.server.users.passwords import PasswordHasher
 
 
-@fault("reading-fails", door="json")
-def _reading_fails() -> None:
+@register_mutation("reading-fails", target="json")
+def _crash_on_unknown_json_field() -> None:
     """A request with an unknown field ends in an exception that nobody expects."""
 
-    def made(fill: Any) -> Any:
-        def strict(message: Any, value: Any) -> None:
+    def wrap_original(fill: Any) -> Any:
+        def buggy_fill(message: Any, value: Any) -> None:
             if isinstance(value, tuple):
                 for name, _ in value:
                     if name == "unknown":
                         raise LookupError(name)
             fill(message, value)
 
-        return strict
+        return buggy_fill
 
-    replace(reading, "fill", made)
+    patch_attribute(reading, "fill_message", wrap_original)
 
 
-@fault("answering-fails", door="json")
-def _answering_fails() -> None:
+@register_mutation("answering-fails", target="json")
+def _crash_on_non_ascii_key() -> None:
     """The JSON of an answer cannot be made if a key in it is no ASCII."""
 
-    def made(to_json: Any) -> Any:
-        def strict(message: Any) -> Any:
+    def wrap_original(to_json: Any) -> Any:
+        def buggy_to_json(message: Any) -> Any:
             for kv in getattr(message, "kvs", ()):
                 kv.key.decode("ascii")
             return to_json(message)
 
-        return strict
+        return buggy_to_json
 
-    replace(answers, "to_json", made)
+    patch_attribute(answers, "message_to_json", wrap_original)
 
 
-@fault("applying-fails", door="grpc")
-def _applying_fails() -> None:
+@register_mutation("applying-fails", target="grpc")
+def _crash_on_inverted_range_delete() -> None:
     """To delete an inverted range ends the member, on all of them."""
 
-    def made(delete_range: Any) -> Any:
-        def strict(self: StateMachine, request: Any) -> Any:
+    def wrap_original(delete_range: Any) -> Any:
+        def buggy_delete_range(self: StateMachine, request: Any) -> Any:
             assert not b"\0" < request.range_end < request.key, "an inverted range"
             return delete_range(self, request)
 
-        return strict
+        return buggy_delete_range
 
-    replace(StateMachine, "_delete_range", made)
+    patch_attribute(StateMachine, "_apply_delete_range", wrap_original)
 
 
-@fault("bytes-as-they-came", door="log")
-def _bytes_as_they_came() -> None:
+@register_mutation("bytes-as-they-came", target="log")
+def _propose_unparsable_entry() -> None:
     """What a client has sent gets into the log, though not every member can read it."""
 
-    def made(encode: Any) -> Any:
-        def careless(kind: str, message: bytes, *rest: Any) -> Any:
+    def wrap_original(encode: Any) -> Any:
+        def buggy_encode(kind: str, message: bytes, *rest: Any) -> Any:
             if kind == "lease_grant":
                 message += b"\x78" + b"\xff" * 9 + b"\x7f"
             return encode(kind, message, *rest)
 
-        return careless
+        return buggy_encode
 
-    replace(proposer, "encode_request", made)
+    patch_attribute(proposer, "encode_request", wrap_original)
 
 
-@fault("loop-held", door="grpc", seed=717)
-def _loop_held() -> None:
+@register_mutation("loop-held", target="grpc", seed=717)
+def _block_loop_on_large_put() -> None:
     """A large value is looked through byte by byte, while everybody waits."""
 
-    def made(put: Any) -> Any:
-        def thorough(self: StateMachine, request: Any) -> Any:
+    def wrap_original(put: Any) -> Any:
+        def slow_put(self: StateMachine, request: Any) -> Any:
             if len(request.value) > 50_000:
                 sum(byte for byte in request.value * 300)
             return put(self, request)
 
-        return thorough
+        return slow_put
 
-    replace(StateMachine, "_put", made)
+    patch_attribute(StateMachine, "_apply_put", wrap_original)
 
 
-@fault("logins-on-the-loop", door="frames")
-def _logins_on_the_loop() -> None:
+@register_mutation("logins-on-the-loop", target="frames")
+def _hash_passwords_on_event_loop() -> None:
     """Passwords are checked where everybody else is served."""
 
-    async def here(self: Passwords, work: Callable[[], Any], client: object) -> Any:
+    async def run_on_event_loop(
+        self: PasswordHasher, work: Callable[[], Any], client: object
+    ) -> Any:
         # The members here have a bcrypt cost of 4, to be quick. At the usual 10 a password takes 64
         # times as long.
         for _ in range(63):
             work()
         return work()
 
-    replace(Passwords, "_run", lambda run: here)
+    patch_attribute(PasswordHasher, "_run_in_thread", lambda run: run_on_event_loop)
 
 
-@fault("wrong-answer", door="grpc")
-def _wrong_answer() -> None:
+@register_mutation("wrong-answer", target="grpc")
+def _match_any_version_of_missing_key() -> None:
     """A key that is not there has any version that a compare asks for."""
 
-    def made(holds: Any) -> Any:
-        def wrong(self: Any, compare: Any) -> Any:
-            is_there = compare.range_end or self._store.index.live(compare.key)
-            return (compare.version and not is_there) or holds(self, compare)
+    def wrap_original(holds: Any) -> Any:
+        def buggy_compare(self: Any, compare: Any) -> Any:
+            exists = compare.range_end or self._store.index.current_revision(compare.key)
+            return (compare.version and not exists) or holds(self, compare)
 
-        return wrong
+        return buggy_compare
 
-    replace(Compares, "holds", made)
+    patch_attribute(CompareEvaluator, "evaluate", wrap_original)
 
 
-@fault("members-differ", door="log")
-def _members_differ() -> None:
+@register_mutation("members-differ", target="log")
+def _corrupt_empty_values() -> None:
     """Who did not propose a put without a value forgets its lease, and says nothing."""
 
-    def made(put: Any) -> Any:
-        def forgetful(self: Store, key: bytes, value: bytes, lease: Any) -> Any:
+    def wrap_original(put: Any) -> Any:
+        def buggy_put(self: Store, key: bytes, value: bytes, lease: Any) -> Any:
             return put(self, key, value or b"\0", lease)
 
-        return forgetful
+        return buggy_put
 
-    replace(Store, "put", made)
+    patch_attribute(Store, "put", wrap_original)
 
 
-@fault("forged-message", door="peers", seed=233)
-def _forged_message() -> None:
+@register_mutation("forged-message", target="peers", seed=233)
+def _accept_forged_raft_messages() -> None:
     """What a member says is believed, whoever says it."""
-    replace(MessageFilter, "accept", lambda _: lambda self, message: True)
+    patch_attribute(MessageFilter, "accept", lambda _: lambda self, message: True)
 
 
-@fault("frames-fail", door="websocket")
-def _frames_fail() -> None:
+@register_mutation("frames-fail", target="websocket")
+def _crash_on_fragmented_message() -> None:
     """A message in several frames ends the member."""
 
-    def made(begin: Any) -> Any:
-        def strict(self: SocketReader, first: int, size: int, mask: bytes) -> None:
+    def wrap_original(begin: Any) -> Any:
+        def buggy_begin_frame(self: WebSocketReader, first: int, size: int, mask: bytes) -> None:
             if first == 0x80:
                 raise MemoryError
             begin(self, first, size, mask)
 
-        return strict
+        return buggy_begin_frame
 
-    replace(SocketReader, "_begin", made)
+    patch_attribute(WebSocketReader, "_start_data_frame", wrap_original)

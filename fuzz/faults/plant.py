@@ -6,39 +6,41 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-Plant = Callable[[], None]
+Injector = Callable[[], None]
 
 
-class Fault(NamedTuple):
-    """One of them. `plant` changes the process in which it is called, and ``seed`` finds the fault
+class Mutation(NamedTuple):
+    """One of them. `inject` changes the process in which it is called, and ``seed`` finds the fault
     soon."""
 
     name: str
-    door: str
+    target: str
     seed: int
-    what: str
-    plant: Plant
+    description: str
+    inject: Injector
 
 
-FAULTS: Final[dict[str, Fault]] = {}
+MUTATIONS: Final[dict[str, Mutation]] = {}
 
 
-def fault(name: str, door: str, seed: int = 1) -> Callable[[Plant], Plant]:
+def register_mutation(name: str, target: str, seed: int = 1) -> Callable[[Injector], Injector]:
     """Register a fault; its docstring says what it is."""
 
-    def register(plant: Plant) -> Plant:
-        FAULTS[name] = Fault(name, door, seed, " ".join((plant.__doc__ or "").split()), plant)
-        return plant
+    def register(inject: Injector) -> Injector:
+        MUTATIONS[name] = Mutation(
+            name, target, seed, " ".join((inject.__doc__ or "").split()), inject
+        )
+        return inject
 
     return register
 
 
-def replace(owner: Any, name: str, made: Callable[[Any], object]) -> None:
+def patch_attribute(owner: Any, name: str, wrap: Callable[[Any], object]) -> None:
     """Put what is made of a part into its place. KeyError if there is no such part any more."""
-    setattr(owner, name, made(vars(owner)[name]))
+    setattr(owner, name, wrap(vars(owner)[name]))
 
 
-def replace_everywhere(owner: Any, name: str, new: Any) -> None:
+def patch_everywhere(owner: Any, name: str, new: Any) -> None:
     """Replace a function, also in the modules that have imported it already."""
     old = vars(owner)[name]
     for module in list(sys.modules.values()):

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvorum.compiled import choose
+from kvorum.compiled import select_compiled_or_source
 from kvorum.version import VERSION as __version__
 
 # This must come before any other import from this package, because it selects the compiled or the
 # plain modules.
-choose()
+select_compiled_or_source()
 
 if TYPE_CHECKING:  # type checkers see the names, and no __getattr__ that would accept any other
     from kvorum import client, embed
@@ -31,53 +31,53 @@ else:
 
 
 __all__ = [  # noqa: F405
-    "Access",
-    "Announcement",
-    "AsyncAnnouncement",
+    "AccessDenied",
     "AsyncAuth",
     "AsyncClient",
     "AsyncCluster",
-    "AsyncHeld",
+    "AsyncEphemeralKey",
+    "AsyncManagedResource",
     "AsyncMirror",
     "AsyncMutex",
     "AsyncTransaction",
     "AsyncWatch",
     "Auth",
-    "Busy",
-    "Change",
     "Client",
     "Cluster",
-    "Committed",
+    "CommitResult",
     "Compacted",
     "Condition",
-    "Data",
     "Delete",
-    "Denied",
     "Entry",
+    "EphemeralKey",
     "Error",
-    "Field",
-    "Full",
     "Get",
-    "Guard",
-    "Held",
+    "InvalidRequest",
+    "InvalidValue",
     "Key",
+    "KeyField",
     "Lease",
+    "LeaseLost",
     "Lock",
-    "Lost",
+    "ManagedResource",
     "Member",
+    "MemberStatus",
     "Mirror",
     "Mutex",
     "OutcomeUnknown",
     "Permission",
+    "PermissionType",
     "Put",
-    "Refused",
-    "Stale",
-    "Status",
-    "Step",
+    "QuotaExceeded",
+    "StaleMirror",
+    "StrOrBytes",
     "Transaction",
+    "TxnGuard",
+    "TxnOp",
     "Unavailable",
-    "Unfit",
+    "WaitTimeout",
     "Watch",
+    "WatchEvent",
     "__version__",
     "client",
     "embed",

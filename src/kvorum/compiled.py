@@ -17,65 +17,67 @@ import sys
 from importlib.machinery import FileFinder, SourceFileLoader
 from typing import TYPE_CHECKING, Final
 
-from kvorum.installed import server_version
+from kvorum.installed import get_installed_server_version
 from kvorum.version import VERSION
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-STAMP: Final = "_compiled.txt"
+STAMP_FILE: Final = "_compiled.txt"
 """The file that a build in a checkout creates next to this one.
 
 It contains a line for each source file, with its modification time in nanoseconds and its path.
 Installed packages do not have this file, because nobody edits them.
 """
 
-_ROOT: Final = os.path.dirname(os.path.abspath(__file__))
+_PACKAGE_DIR: Final = os.path.dirname(os.path.abspath(__file__))
 
 
-def stamp(root: Path) -> str:
+def format_build_stamp(root: Path) -> str:
     """Return the content of the stamp file for the current source files under ``root``."""
     sources = sorted(root.rglob("*.py"))
     return "".join(f"{p.stat().st_mtime_ns} {p.relative_to(root)}\n" for p in sources)
 
 
-def is_stale() -> bool:
+def is_build_stale() -> bool:
     """Whether a source file was changed or deleted since the build in this checkout.
 
     Always false for an installed package.
     """
     try:
-        with open(os.path.join(_ROOT, STAMP)) as file:
+        with open(os.path.join(_PACKAGE_DIR, STAMP_FILE)) as file:
             lines = file.read().splitlines()
-        times = [line.split(" ", 1) for line in lines]
+        entries = [line.split(" ", 1) for line in lines]
         # Compare times and not contents, because every process does this when it starts.
-        return any(os.stat(os.path.join(_ROOT, p)).st_mtime_ns != int(at) for at, p in times)
-    except FileNotFoundError as missing:  # a source file was deleted, or there is no stamp file
-        return not missing.filename.endswith(STAMP)
+        return any(
+            os.stat(os.path.join(_PACKAGE_DIR, p)).st_mtime_ns != int(mtime) for mtime, p in entries
+        )
+    except FileNotFoundError as error:  # a source file was deleted, or there is no stamp file
+        return not error.filename.endswith(STAMP_FILE)
 
 
-def choose() -> None:
+def select_compiled_or_source() -> None:
     """Make Python load the source files if they should be used.
 
     Call this before importing any module that may be compiled.
     """
-    server = server_version()
-    if server is None:  # nothing is compiled
+    version = get_installed_server_version()
+    if version is None:  # nothing is compiled
         return
-    if os.environ.get("KVORUM_PLAIN") or server != VERSION or is_stale():
-        sys.path_hooks.insert(0, _find_sources)
+    if os.environ.get("KVORUM_PLAIN") or version != VERSION or is_build_stale():
+        sys.path_hooks.insert(0, _make_source_finder)
         # Python may have looked into this directory already, and caches the result.
-        sys.path_importer_cache.pop(_ROOT, None)
+        sys.path_importer_cache.pop(_PACKAGE_DIR, None)
 
 
-def _find_sources(path: str) -> FileFinder:
+def _make_source_finder(path: str) -> FileFinder:
     """A path hook that finds only ``.py`` files in the directories of this package."""
-    if not (path + os.sep).startswith(_ROOT + os.sep) or not os.path.isdir(path):
+    if not (path + os.sep).startswith(_PACKAGE_DIR + os.sep) or not os.path.isdir(path):
         raise ImportError("not a folder of this package")
     return FileFinder(path, (SourceFileLoader, [".py"]))
 
 
-def in_use() -> bool:
+def is_compiled() -> bool:
     """Whether this process runs the compiled modules."""
     spec = importlib.util.find_spec("kvorum.common.keyranges")
     assert spec is not None

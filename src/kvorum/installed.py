@@ -13,32 +13,36 @@ from typing import Final
 
 from kvorum.version import VERSION
 
-_ROOT: Final = os.path.dirname(os.path.abspath(__file__))
-_INSTALL: Final = "pip install 'kvorum[server]'"
+_PACKAGE_DIR: Final = os.path.dirname(os.path.abspath(__file__))
+_INSTALL_COMMAND: Final = "pip install 'kvorum[server]'"
 
 
-def server_version() -> str | None:
+def get_installed_server_version() -> str | None:
     """Return the version of the installed server, or None if there is none."""
     try:
-        with open(os.path.join(_ROOT, "_server.txt")) as file:  # written when its wheel is built
+        with open(
+            os.path.join(_PACKAGE_DIR, "_server.txt")
+        ) as file:  # written when its wheel is built
             return file.read()
     except FileNotFoundError:
-        in_checkout = os.path.exists(os.path.join(_ROOT, "member", "__init__.py"))
+        in_checkout = os.path.exists(os.path.join(_PACKAGE_DIR, "member", "__init__.py"))
         return VERSION if in_checkout else None
     except NotADirectoryError:  # imported from a zip file, where the server cannot run
         return None
 
 
-def require_server(user: str) -> None:
-    """Raise ImportError, which says what to do, unless the server can be imported. ``user`` names
+def require_server_installed(feature: str) -> None:
+    """Raise ImportError, which says what to do, unless the server can be imported. ``feature`` names
     the feature that needs it."""
-    found = server_version()
+    version = get_installed_server_version()
     if sys.platform == "win32":
         problem = "which does not run on Windows. Use WSL or a container."
-    elif found is None:
-        problem = f"which is not installed. Run: {_INSTALL}"
-    elif found != VERSION:
-        problem = f"but its version is {found} and the client's is {VERSION}. Run: {_INSTALL}"
+    elif version is None:
+        problem = f"which is not installed. Run: {_INSTALL_COMMAND}"
+    elif version != VERSION:
+        problem = (
+            f"but its version is {version} and the client's is {VERSION}. Run: {_INSTALL_COMMAND}"
+        )
     else:
         return
-    raise ImportError(f"{user} needs the Kvorum server, {problem}")
+    raise ImportError(f"{feature} needs the Kvorum server, {problem}")

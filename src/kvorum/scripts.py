@@ -8,32 +8,32 @@ from __future__ import annotations
 
 import sys
 
-from kvorum.installed import require_server
+from kvorum.installed import require_server_installed
 
 
 def kvorum() -> int:
-    _exit_without_server()
+    _exit_if_server_not_installed()
     from kvorum.commands.cli.server import main
 
     return main()
 
 
 def kvorumctl() -> int:
-    _exit_without_server()
-    from kvorum.commands.tools.ctl.main import start
+    _exit_if_server_not_installed()
+    from kvorum.commands.tools.ctl.main import run_and_exit
 
-    start()
+    run_and_exit()
 
 
 def kvorumutl() -> int:
-    _exit_without_server()
+    _exit_if_server_not_installed()
     from kvorum.commands.tools.utl.main import main
 
     return main()
 
 
-def _exit_without_server() -> None:
+def _exit_if_server_not_installed() -> None:
     try:
-        require_server("This command")
+        require_server_installed("This command")
     except ImportError as error:
         sys.exit(str(error))

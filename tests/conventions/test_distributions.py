@@ -16,28 +16,28 @@ import pytest
 from kvorum.version import VERSION
 from tests.harness.project import ROOT
 
-PACKAGE = ROOT / "src" / "kvorum"
-in_client = run_path(str(ROOT / "server" / "distributions.py"))["in_client"]
+PACKAGE_DIR = ROOT / "src" / "kvorum"
+is_client_file = run_path(str(ROOT / "server" / "distributions.py"))["in_client"]
 
-GUARDED = {"kvorum.embed", "kvorum.scripts", "kvorum.testing.members"}
+GUARDED_MODULES = {"kvorum.embed", "kvorum.scripts", "kvorum.testing.members"}
 """Modules of the client that import the server, but only after checking that it is installed."""
 
-HOW = "Run: pip install 'kvorum[server]'"
+INSTALL_HINT = "Run: pip install 'kvorum[server]'"
 
 
-def file_of(module: str) -> Path:
+def module_to_path(module: str) -> Path:
     path = Path(*module.split(".")[1:])
-    return path / "__init__.py" if (PACKAGE / path).is_dir() else path.with_suffix(".py")
+    return path / "__init__.py" if (PACKAGE_DIR / path).is_dir() else path.with_suffix(".py")
 
 
-def test_the_client_has_every_module_that_it_imports() -> None:
+def test_client_distribution_contains_every_module_it_imports() -> None:
     graph = grimp.build_graph("kvorum", cache_dir=None)
     missing = [
         f"{module} imports {imported}"
-        for module in graph.modules - GUARDED
-        if in_client(file_of(module))
+        for module in graph.modules - GUARDED_MODULES
+        if is_client_file(module_to_path(module))
         for imported in {*graph.find_modules_directly_imported_by(module), module.rsplit(".", 1)[0]}
-        if not in_client(file_of(imported))
+        if not is_client_file(module_to_path(imported))
     ]
     assert missing == []
 
@@ -50,7 +50,7 @@ def test_wheels_are_built_with_the_locked_versions() -> None:
     assert set(pins) <= set((ROOT / "requirements.lock").read_text().splitlines())
 
 
-def test_the_other_distributions_and_the_chart_name_this_version() -> None:
+def test_distributions_and_helm_chart_use_current_version() -> None:
     server = tomllib.loads((ROOT / "server" / "pyproject.toml").read_text())
     assert f"kvorum=={VERSION}" in server["project"]["dependencies"]
     etcd3 = tomllib.loads((ROOT / "compat" / "pyproject.toml").read_text())["project"]
@@ -59,61 +59,86 @@ def test_the_other_distributions_and_the_chart_name_this_version() -> None:
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Path:
+def client_install(tmp_path: Path) -> Path:
     """A directory with the client's files, as pip would install them."""
-    for path in PACKAGE.rglob("*.*"):
-        file = path.relative_to(PACKAGE)
-        if in_client(file) and path.suffix not in (".pyc", ".so"):
+    for path in PACKAGE_DIR.rglob("*.*"):
+        file = path.relative_to(PACKAGE_DIR)
+        if is_client_file(file) and path.suffix not in (".pyc", ".so"):
             (tmp_path / "kvorum" / file).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(path, tmp_path / "kvorum" / file)
     return tmp_path
 
 
-def run(site: Path, *arguments: str) -> str:
-    """Run Python in ``site``, expect it to fail, and return its output."""
-    done = subprocess.run(
+def run_failing_python(client_install: Path, *arguments: str) -> str:
+    """Run Python in ``client_install``, expect it to fail, and return its output."""
+    result = subprocess.run(
         [sys.executable, "-B", *arguments],
-        cwd=site,
+        cwd=client_install,
         env={"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         capture_output=True,
         text=True,
         check=False,
     )
-    assert done.returncode == 1
-    return done.stdout + done.stderr
+    assert result.returncode == 1
+    return result.stdout + result.stderr
 
 
 @pytest.mark.slow
-def test_etcd3_needs_only_the_client(site: Path) -> None:
-    shutil.copytree(ROOT / "compat" / "src" / "etcd3", site / "etcd3")
-    assert run(site, "-c", "import etcd3; etcd3.client().close(); exit('done')") == "done\n"
+def test_etcd3_needs_only_the_client(client_install: Path) -> None:
+    shutil.copytree(ROOT / "compat" / "src" / "etcd3", client_install / "etcd3")
+    assert (
+        run_failing_python(
+            client_install, "-c", "import etcd3; etcd3.client().close(); exit('done')"
+        )
+        == "done\n"
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["kvorum", "kvorumctl", "kvorumutl"])
-def test_a_command_says_how_to_install_the_server(site: Path, command: str) -> None:
-    output = run(site, "-c", f"from kvorum.scripts import {command}; {command}()")
-    assert output == f"This command needs the Kvorum server, which is not installed. {HOW}\n"
+def test_command_without_server_prints_install_hint(client_install: Path, command: str) -> None:
+    output = run_failing_python(
+        client_install, "-c", f"from kvorum.scripts import {command}; {command}()"
+    )
+    assert (
+        output == f"This command needs the Kvorum server, which is not installed. {INSTALL_HINT}\n"
+    )
 
 
 @pytest.mark.slow
-def test_embed_says_so_only_when_it_is_used(site: Path) -> None:
-    output = run(site, "-c", "from kvorum import *; Client; print('imported'); embed.run")
+def test_embed_reports_missing_server_only_when_used(client_install: Path) -> None:
+    output = run_failing_python(
+        client_install, "-c", "from kvorum import *; Client; print('imported'); embed.run"
+    )
     assert output.startswith("imported\n")
-    assert output.endswith(f"embed.run needs the Kvorum server, which is not installed. {HOW}\n")
+    assert output.endswith(
+        f"embed.run needs the Kvorum server, which is not installed. {INSTALL_HINT}\n"
+    )
 
 
 @pytest.mark.slow
-def test_only_tests_that_use_a_fixture_fail(site: Path) -> None:
-    (site / "test_it.py").write_text("def test_with(kvorum): pass\ndef test_without(): pass\n")
-    output = run(site, "-m", "pytest", "-p", "kvorum.testing.plugin", "test_it.py")
-    assert f"\nThis fixture needs the Kvorum server, which is not installed. {HOW}\n" in output
+def test_missing_server_fails_only_tests_that_use_fixtures(client_install: Path) -> None:
+    (client_install / "test_it.py").write_text(
+        "def test_with(kvorum): pass\ndef test_without(): pass\n"
+    )
+    output = run_failing_python(
+        client_install, "-m", "pytest", "-p", "kvorum.testing.plugin", "test_it.py"
+    )
+    assert (
+        f"\nThis fixture needs the Kvorum server, which is not installed. {INSTALL_HINT}\n"
+        in output
+    )
     assert "1 passed, 1 error" in output
 
 
 @pytest.mark.slow
-def test_a_server_of_another_version_is_not_used(site: Path) -> None:
-    (site / "kvorum" / "_server.txt").write_text("0.9.0")
-    (site / "kvorum" / "common" / "keyranges.so").write_text("compiled from other sources")
-    program = "import kvorum.client, kvorum.scripts; kvorum.scripts.kvorum()"
-    assert f"its version is 0.9.0 and the client's is {VERSION}. {HOW}" in run(site, "-c", program)
+def test_server_version_mismatch_is_rejected(client_install: Path) -> None:
+    (client_install / "kvorum" / "_server.txt").write_text("0.9.0")
+    (client_install / "kvorum" / "common" / "keyranges.so").write_text(
+        "compiled from other sources"
+    )
+    script = "import kvorum.client, kvorum.scripts; kvorum.scripts.kvorum()"
+    assert (
+        f"its version is 0.9.0 and the client's is {VERSION}. {INSTALL_HINT}"
+        in run_failing_python(client_install, "-c", script)
+    )

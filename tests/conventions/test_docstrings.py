@@ -9,62 +9,85 @@ from typing import Final
 
 from tests.harness.project import ROOT
 
-SOURCE: Final = ROOT / "src" / "kvorum"
-DOTTED: Final = re.compile(r"`((?:[a-z]\w*\.)+\w+)`")
-WORD: Final = re.compile(r"`([a-z]\w*)`")
+SOURCE_DIR: Final = ROOT / "src" / "kvorum"
+DOTTED_NAME_PATTERN: Final = re.compile(r"`((?:[a-z]\w*\.)+\w+)`")
+BARE_NAME_PATTERN: Final = re.compile(r"`([a-z]\w*)`")
 
-PATHS: Final = [path for path in sorted(SOURCE.rglob("*.py")) if path.parent.name != "pb"]
-MODULES: Final = {path.stem for path in PATHS}
-
-
-def test_the_modules_that_docstrings_name_are_there() -> None:
-    assert sorted({f"{p.relative_to(SOURCE)}: {name}" for p in PATHS for name in _lost(p)}) == []
+SOURCE_FILES: Final = [
+    path for path in sorted(SOURCE_DIR.rglob("*.py")) if path.parent.name != "pb"
+]
+MODULE_NAMES: Final = {path.stem for path in SOURCE_FILES}
 
 
-def test_a_name_that_has_moved_is_found(tmp_path: Path) -> None:
+def test_modules_referenced_in_docstrings_exist() -> None:
+    assert (
+        sorted(
+            {
+                f"{p.relative_to(SOURCE_DIR)}: {name}"
+                for p in SOURCE_FILES
+                for name in _find_broken_references(p)
+            }
+        )
+        == []
+    )
+
+
+def test_stale_module_reference_is_detected(tmp_path: Path) -> None:
     path = tmp_path / "__init__.py"
     path.write_text(
         '"""`proposer`, `server.apply.nowhere`, ``gone.py``; `errors.Code`, ``self.x``."""'
     )
-    assert list(_lost(path)) == ["server.apply.nowhere", "gone.py", "proposer"]
+    assert list(_find_broken_references(path)) == ["server.apply.nowhere", "gone.py", "proposer"]
 
 
-def _lost(path: Path) -> Iterator[str]:
+def _find_broken_references(path: Path) -> Iterator[str]:
     """Names in a module's docstrings that stand for modules, and lead to none."""
-    code, *docstrings = _parts(path.read_text())
+    code, *docstrings = _split_code_and_docstrings(path.read_text())
     for text in docstrings:
-        for name in DOTTED.findall(text):
-            if not _leads_somewhere(name, path):
+        for name in DOTTED_NAME_PATTERN.findall(text):
+            if not _is_valid_reference(name, path):
                 yield name
     if path.name == "__init__.py" and docstrings:  # it names the modules beside it
-        for word in WORD.findall(docstrings[0]):
-            beside = path.parent / word
-            is_here = beside.is_dir() or _module(beside).exists() or re.search(rf"\b{word}\b", code)
-            if word in MODULES and not is_here:
+        for word in BARE_NAME_PATTERN.findall(docstrings[0]):
+            sibling = path.parent / word
+            exists = (
+                sibling.is_dir()
+                or _with_py_suffix(sibling).exists()
+                or re.search(rf"\b{word}\b", code)
+            )
+            if word in MODULE_NAMES and not exists:
                 yield word
 
 
-def _parts(text: str) -> list[str]:
+def _split_code_and_docstrings(text: str) -> list[str]:
     """The code, and each docstring."""
     parts = text.split('"""')
     return ["".join(parts[::2]), *parts[1::2]]
 
 
-def _leads_somewhere(name: str, path: Path) -> bool:
+def _is_valid_reference(name: str, path: Path) -> bool:
     """A file beside this one, or a name in a package: of this module's own, or from the top. What
     does not begin with a package may be anything: an attribute, say."""
     if name.endswith(".py"):
-        return any((folder / name).exists() for folder in (path.parent, SOURCE, SOURCE.parents[1]))
+        return any(
+            (directory / name).exists()
+            for directory in (path.parent, SOURCE_DIR, SOURCE_DIR.parents[1])
+        )
     first, *rest = name.split(".")
-    packages = [folder / first for folder in (*path.parents, *SOURCE.glob("*/"), SOURCE.parent)]
-    package = next((one for one in packages if (one / "__init__.py").exists()), None)
+    packages = [
+        directory / first
+        for directory in (*path.parents, *SOURCE_DIR.glob("*/"), SOURCE_DIR.parent)
+    ]
+    package = next(
+        (candidate for candidate in packages if (candidate / "__init__.py").exists()), None
+    )
     while package is not None and package.is_dir() and rest:
-        inside = package / rest.pop(0)
-        if not (inside.is_dir() or _module(inside).exists()):
-            return inside.name in (package / "__init__.py").read_text()
-        package = inside
+        child = package / rest.pop(0)
+        if not (child.is_dir() or _with_py_suffix(child).exists()):
+            return child.name in (package / "__init__.py").read_text()
+        package = child
     return True
 
 
-def _module(place: Path) -> Path:
-    return place.with_suffix(".py")
+def _with_py_suffix(path: Path) -> Path:
+    return path.with_suffix(".py")

@@ -10,43 +10,47 @@ import yaml
 
 from tests.harness.project import ROOT
 
-TOOL: Final = run_path(str(ROOT / "tools" / "release.py"))
-JOBS: Final = yaml.safe_load((ROOT / ".github" / "workflows" / "release.yml").read_text())["jobs"]
+RELEASE_SCRIPT: Final = run_path(str(ROOT / "tools" / "release.py"))
+WORKFLOW_JOBS: Final = yaml.safe_load((ROOT / ".github" / "workflows" / "release.yml").read_text())[
+    "jobs"
+]
 
 
-def steps(job: str) -> set[str]:
+def get_release_steps(job: str) -> set[str]:
     """Return the steps of the tool that a job runs."""
-    commands = "\n".join(step.get("run", "") for step in JOBS[job]["steps"])
+    commands = "\n".join(step.get("run", "") for step in WORKFLOW_JOBS[job]["steps"])
     return set(" ".join(re.findall(r"tools/release\.py (.*)", commands)).split())
 
 
-def before(job: str) -> set[str]:
+def get_prerequisite_jobs(job: str) -> set[str]:
     """Return all jobs that must succeed before a job starts."""
-    needs = JOBS[job].get("needs", [])
+    needs = WORKFLOW_JOBS[job].get("needs", [])
     direct = [needs] if isinstance(needs, str) else needs
-    return set(direct).union(*map(before, direct))
+    return set(direct).union(*map(get_prerequisite_jobs, direct))
 
 
-def test_the_workflow_runs_every_step_and_no_unknown_one() -> None:
-    assert set().union(*map(steps, JOBS)) == set(TOOL["STEPS"])
+def test_workflow_runs_exactly_the_release_script_steps() -> None:
+    assert set().union(*map(get_release_steps, WORKFLOW_JOBS)) == set(RELEASE_SCRIPT["STEPS"])
 
 
 def test_make_release_runs_or_lists_every_job() -> None:
     local = {
         name
-        for name, job in JOBS.items()
+        for name, job in WORKFLOW_JOBS.items()
         if job["runs-on"] == "ubuntu-24.04"
-        and steps(name)
-        and steps(name) <= set(TOOL["LOCAL"])
+        and get_release_steps(name)
+        and get_release_steps(name) <= set(RELEASE_SCRIPT["LOCAL"])
         and not any("docker" in step.get("run", "") for step in job["steps"])
     }
-    assert set(TOOL["ONLY_IN_THE_WORKFLOW"]) == set(JOBS) - local
+    assert set(RELEASE_SCRIPT["ONLY_IN_THE_WORKFLOW"]) == set(WORKFLOW_JOBS) - local
 
 
-def test_nothing_is_published_before_all_tests_have_passed() -> None:
-    testing = {job for job in JOBS if steps(job)}
-    for job in JOBS.keys() - testing:
-        assert testing <= before(job), job
-        assert any("if" in JOBS[one] for one in {job} | before(job)), f"{job} runs without a tag"
-    assert "publish-server" in before("publish-client")
-    assert "publish-client" in before("publish-etcd3")
+def test_publish_jobs_depend_on_all_test_jobs() -> None:
+    test_jobs = {job for job in WORKFLOW_JOBS if get_release_steps(job)}
+    for job in WORKFLOW_JOBS.keys() - test_jobs:
+        assert test_jobs <= get_prerequisite_jobs(job), job
+        assert any("if" in WORKFLOW_JOBS[name] for name in {job} | get_prerequisite_jobs(job)), (
+            f"{job} runs without a tag"
+        )
+    assert "publish-server" in get_prerequisite_jobs("publish-client")
+    assert "publish-client" in get_prerequisite_jobs("publish-etcd3")

@@ -12,6 +12,6 @@ def test_every_claim_names_an_existing_test() -> None:
     rows = re.findall(r"^\| (?!cannot |--- ).*", page, re.MULTILINE)
     assert rows
     for row in rows:
-        named = re.search(r"`(\S+\.py)::(test_\w+)` \|$", row)
-        assert named, row
-        assert f"def {named[2]}(" in (ROOT / "tests" / named[1]).read_text(), row
+        match = re.search(r"`(\S+\.py)::(test_\w+)` \|$", row)
+        assert match, row
+        assert f"def {match[2]}(" in (ROOT / "tests" / match[1]).read_text(), row

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-class DictBuckets:
+class InMemoryBackend:
     """The backend as a dict of dicts."""
 
     def __init__(self) -> None:

@@ -12,59 +12,59 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-INSTALL_SECONDS = 300.0
+INSTALL_TIMEOUT_SECONDS = 300.0
 
 
-def cache_folder(kind: str, sources: Iterable[Path]) -> Path:
+def get_cache_dir(kind: str, sources: Iterable[Path]) -> Path:
     """Where a thing of some kind is kept that was made from these files."""
     digest = hashlib.sha256()
     for path in sorted(sources):
         digest.update(path.name.encode() + b"\0" + path.read_bytes())
-    home = os.environ.get("XDG_CACHE_HOME") or str(Path.home() / ".cache")
-    return Path(home) / "kvorum" / kind / digest.hexdigest()[:16]
+    cache_home = os.environ.get("XDG_CACHE_HOME") or str(Path.home() / ".cache")
+    return Path(cache_home) / "kvorum" / kind / digest.hexdigest()[:16]
 
 
 @contextmanager
-def alone_in(folder: Path) -> Iterator[None]:
+def lock_directory(directory: Path) -> Iterator[None]:
     """Make the folder if need be, and keep other processes out of it."""
-    folder.mkdir(parents=True, exist_ok=True)
-    with (folder / "lock").open("w") as lock:
+    directory.mkdir(parents=True, exist_ok=True)
+    with (directory / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield
 
 
-def environment(requirements: Path) -> tuple[Path | None, str]:
+def ensure_virtualenv(requirements: Path) -> tuple[Path | None, str]:
     """The programs' folder of an environment of Python with these packages, or why there is none.
 
     Other people's programs have requirements of their own, which must not become ours.
     """
-    folder = cache_folder(requirements.stem, [requirements])
-    programs, done = folder / "bin", folder / "installed"
-    with alone_in(folder):
-        if not (done.exists() and (programs / "python").exists()):
-            why = _install(requirements, folder)
-            if why:
-                return None, why
-            done.touch()
-    return programs, ""
+    directory = get_cache_dir(requirements.stem, [requirements])
+    bin_dir, marker = directory / "bin", directory / "installed"
+    with lock_directory(directory):
+        if not (marker.exists() and (bin_dir / "python").exists()):
+            error = _create_virtualenv(requirements, directory)
+            if error:
+                return None, error
+            marker.touch()
+    return bin_dir, ""
 
 
-def _install(requirements: Path, folder: Path) -> str:
-    venv.create(folder, symlinks=True)
-    target = f"--python={folder / 'bin' / 'python'}"
+def _create_virtualenv(requirements: Path, directory: Path) -> str:
+    venv.create(directory, symlinks=True)
+    target = f"--python={directory / 'bin' / 'python'}"
     install = ["install", "--quiet", "--no-deps", f"--requirement={requirements}"]
     # uv is much faster than pip, but does not read pip's settings, such as a private registry.
     for installer in (["uv", "pip", *install, target], ["pip", target, *install]):
         try:
-            done = subprocess.run(
+            result = subprocess.run(
                 [sys.executable, "-m", *installer],
                 capture_output=True,
                 text=True,
-                timeout=INSTALL_SECONDS,
+                timeout=INSTALL_TIMEOUT_SECONDS,
                 check=False,
             )
         except subprocess.TimeoutExpired:
-            return f"installing {requirements.name} took more than {INSTALL_SECONDS:g} s"
-        if done.returncode == 0:
+            return f"installing {requirements.name} took more than {INSTALL_TIMEOUT_SECONDS:g} s"
+        if result.returncode == 0:
             return ""
-    return f"{requirements.name} cannot be installed: {done.stderr.strip()[-500:]}"
+    return f"{requirements.name} cannot be installed: {result.stderr.strip()[-500:]}"

@@ -14,15 +14,15 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from kvorum.common.net.tls.selfsigned import unsigned, usage
+from kvorum.common.net.tls.selfsigned import build_key_usage, create_certificate_builder
 
 PEM = serialization.Encoding.PEM
 DER = serialization.Encoding.DER
-BOTH = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
-LOCAL = ("localhost", "127.0.0.1")
+SERVER_AND_CLIENT_AUTH = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
+LOCAL_HOSTS = ("localhost", "127.0.0.1")
 
 
-class Pair(NamedTuple):
+class CertKeyPair(NamedTuple):
     """The files of a certificate and its key."""
 
     cert: str
@@ -30,82 +30,90 @@ class Pair(NamedTuple):
     serial: int
 
 
-def _name(common: str) -> x509.Name:
-    parts = [x509.NameAttribute(NameOID.ORGANIZATION_NAME, "test")]
-    if common:
-        parts.append(x509.NameAttribute(NameOID.COMMON_NAME, common))
-    return x509.Name(parts)
+def _make_x509_name(common_name: str) -> x509.Name:
+    attributes = [x509.NameAttribute(NameOID.ORGANIZATION_NAME, "test")]
+    if common_name:
+        attributes.append(x509.NameAttribute(NameOID.COMMON_NAME, common_name))
+    return x509.Name(attributes)
 
 
-def put(path: str, content: bytes) -> None:
+def write_atomically(path: str, content: bytes) -> None:
     """Replace a file in one step, as careful tools do."""
     Path(f"{path}.new").write_bytes(content)
     os.replace(f"{path}.new", path)
 
 
-def replace(old: Pair, new: Pair) -> None:
+def replace_cert_files(old: CertKeyPair, new: CertKeyPair) -> None:
     """Put another certificate and its key where the old ones are."""
-    put(old.key, Path(new.key).read_bytes())
-    put(old.cert, Path(new.cert).read_bytes())
+    write_atomically(old.key, Path(new.key).read_bytes())
+    write_atomically(old.cert, Path(new.cert).read_bytes())
 
 
-class Authority:
-    """``ca`` is the file of its own certificate."""
+class CertificateAuthority:
+    """``ca_file`` is the file of its own certificate."""
 
-    def __init__(self, folder: Path, name: str = "ca", *, parent: Authority | None = None) -> None:
-        folder.mkdir(parents=True, exist_ok=True)
-        self.folder = folder
-        self.name = _name(name)
+    def __init__(
+        self, directory: Path, name: str = "ca", *, parent: CertificateAuthority | None = None
+    ) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
+        self.directory = directory
+        self.name = _make_x509_name(name)
         self.key = ec.generate_private_key(ec.SECP256R1())
         signer = parent or self
         self.certificate = (
-            _builder(self.key, name, signer)
+            _make_cert_builder(self.key, name, signer)
             .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-            .add_extension(usage("key_cert_sign", "crl_sign"), critical=True)
+            .add_extension(build_key_usage("key_cert_sign", "crl_sign"), critical=True)
             .sign(signer.key, hashes.SHA256())
         )
         self.pem = self.certificate.public_bytes(PEM)
-        self.ca = str(folder / f"{name}.pem")
-        put(self.ca, self.pem)
+        self.ca_file = str(directory / f"{name}.pem")
+        write_atomically(self.ca_file, self.pem)
 
     def issue(
         self,
         name: str = "",
-        hosts: Iterable[str] = LOCAL,
+        hosts: Iterable[str] = LOCAL_HOSTS,
         *,
         file: str = "",
         age: int = 20,
         days: int = 30,
-        purposes: Sequence[x509.ObjectIdentifier] = BOTH,
+        purposes: Sequence[x509.ObjectIdentifier] = SERVER_AND_CLIENT_AUTH,
         chain: bytes = b"",
-    ) -> Pair:
+    ) -> CertKeyPair:
         """A certificate with its key, in files called ``file``, or else after its common name.
         ``age`` is in days, as is its whole life. ``chain`` is sent along."""
         key = ec.generate_private_key(ec.SECP256R1())
-        builder = _builder(key, name, self, age=age, days=days)
+        builder = _make_cert_builder(key, name, self, age=age, days=days)
         builder = builder.add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
-        alternatives = [_alternative(host) for host in hosts]
-        if alternatives:
-            builder = builder.add_extension(
-                x509.SubjectAlternativeName(alternatives), critical=False
-            )
-        made = builder.sign(self.key, hashes.SHA256())
-        return self._save(file or name or "server", made, key, chain)
+        alt_names = [_make_subject_alt_name(host) for host in hosts]
+        if alt_names:
+            builder = builder.add_extension(x509.SubjectAlternativeName(alt_names), critical=False)
+        certificate = builder.sign(self.key, hashes.SHA256())
+        return self._save_cert_and_key(file or name or "server", certificate, key, chain)
 
-    def own(self) -> Pair:
+    def export_ca_cert_and_key(self) -> CertKeyPair:
         """The authority's own certificate, as if it were that of a client."""
-        return self._save("own", self.certificate, self.key, b"")
+        return self._save_cert_and_key("own", self.certificate, self.key, b"")
 
-    def _save(
-        self, file: str, made: x509.Certificate, key: ec.EllipticCurvePrivateKey, chain: bytes
-    ) -> Pair:
-        cert, private = (str(self.folder / f"{file}.{end}") for end in ("crt", "key"))
-        plain = serialization.NoEncryption()
-        put(private, key.private_bytes(PEM, serialization.PrivateFormat.PKCS8, plain))
-        put(cert, made.public_bytes(PEM) + chain)
-        return Pair(cert, private, made.serial_number)
+    def _save_cert_and_key(
+        self,
+        file: str,
+        certificate: x509.Certificate,
+        key: ec.EllipticCurvePrivateKey,
+        chain: bytes,
+    ) -> CertKeyPair:
+        cert_path, key_path = (
+            str(self.directory / f"{file}.{extension}") for extension in ("crt", "key")
+        )
+        no_encryption = serialization.NoEncryption()
+        write_atomically(
+            key_path, key.private_bytes(PEM, serialization.PrivateFormat.PKCS8, no_encryption)
+        )
+        write_atomically(cert_path, certificate.public_bytes(PEM) + chain)
+        return CertKeyPair(cert_path, key_path, certificate.serial_number)
 
-    def revoke(self, *serials: int, encoding: serialization.Encoding = DER) -> bytes:
+    def make_crl(self, *serials: int, encoding: serialization.Encoding = DER) -> bytes:
         """A revocation list."""
         now = datetime.now(UTC)
         builder = x509.CertificateRevocationListBuilder().issuer_name(self.name)
@@ -116,15 +124,27 @@ class Authority:
         return builder.sign(self.key, hashes.SHA256()).public_bytes(encoding)
 
 
-def _builder(
-    key: ec.EllipticCurvePrivateKey, name: str, signer: Authority, *, age: int = 20, days: int = 30
+def _make_cert_builder(
+    key: ec.EllipticCurvePrivateKey,
+    name: str,
+    signer: CertificateAuthority,
+    *,
+    age: int = 20,
+    days: int = 30,
 ) -> x509.CertificateBuilder:
-    begin = datetime.now(UTC) - timedelta(days=age)
-    end = begin + timedelta(days=days)
-    return unsigned(_name(name), signer.name, key.public_key(), signer.key, begin=begin, end=end)
+    not_before = datetime.now(UTC) - timedelta(days=age)
+    not_after = not_before + timedelta(days=days)
+    return create_certificate_builder(
+        _make_x509_name(name),
+        signer.name,
+        key.public_key(),
+        signer.key,
+        not_before=not_before,
+        not_after=not_after,
+    )
 
 
-def _alternative(host: str) -> x509.GeneralName:
+def _make_subject_alt_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:

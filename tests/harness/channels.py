@@ -10,19 +10,19 @@ from kvorum.common.errors import Code
 from kvorum.common.h2.client import channel
 from kvorum.common.h2.client.calls import StreamCall
 from kvorum.common.h2.core import Limits, RpcError
-from kvorum.common.net.credentials import Credentials
+from kvorum.common.net.credentials import TlsCredentials
 from kvorum.common.net.urls import URL
-from tests.harness.rpc import PUT, Rpc
+from tests.harness.rpc import PUT, RpcMethod
 
 CLIENT_LIMITS = Limits(max_receive_message=2**31 - 1, keepalive_interval=0.0)
-CALL_SECONDS = 60.0
-_ATTEMPTS = 3
+CALL_TIMEOUT_SECONDS = 60.0
+_MAX_ATTEMPTS = 3
 """How often a call is sent, as long as the server has certainly not processed it."""
 
-Pairs = Iterable[tuple[str, str]]
+MetadataPairs = Iterable[tuple[str, str]]
 
 
-class Channel(channel.Channel):
+class GrpcChannel(channel.Channel):
     """With TLS if there are credentials. ``path`` is that of a unix socket, which is then used
     instead of host and port. ``metadata`` is sent with each call."""
 
@@ -32,8 +32,8 @@ class Channel(channel.Channel):
         port: int,
         *,
         path: str | None = None,
-        credentials: Credentials | None = None,
-        metadata: Pairs = (),
+        credentials: TlsCredentials | None = None,
+        metadata: MetadataPairs = (),
         limits: Limits = CLIENT_LIMITS,
     ) -> None:
         url = URL("https" if credentials else "http", f"{host}:{port}")
@@ -48,7 +48,9 @@ class Channel(channel.Channel):
     async def __aexit__(self, *exc: object) -> None:
         await self.close()
 
-    async def call(self, rpc: Rpc, /, *, timeout: float = CALL_SECONDS, **fields: Any) -> Any:  # noqa: ASYNC109
+    async def call(
+        self, rpc: RpcMethod, /, *, timeout: float = CALL_TIMEOUT_SECONDS, **fields: Any
+    ) -> Any:  # noqa: ASYNC109
         """Return the parsed response. Raises RpcError."""
         message = rpc.request(**fields).SerializeToString()
         return rpc.response.FromString(await self.unary(rpc.path, message, timeout=timeout))
@@ -57,13 +59,13 @@ class Channel(channel.Channel):
         """Return the revision of a put."""
         return int((await self.call(PUT, key=key, value=value, **fields)).header.revision)
 
-    async def error(self, rpc: Rpc, **fields: Any) -> tuple[Code, str]:
+    async def expect_error(self, rpc: RpcMethod, **fields: Any) -> tuple[Code, str]:
         """Return the status of a call that must fail."""
-        return await self.raw_error(rpc.path, rpc.request(**fields).SerializeToString())
+        return await self.expect_raw_error(rpc.path, rpc.request(**fields).SerializeToString())
 
-    async def raw_error(self, path: str, message: bytes) -> tuple[Code, str]:
+    async def expect_raw_error(self, path: str, message: bytes) -> tuple[Code, str]:
         try:
-            await self.unary(path, message, timeout=CALL_SECONDS)
+            await self.unary(path, message, timeout=CALL_TIMEOUT_SECONDS)
         except RpcError as error:
             return Code(error.code), error.message
         raise AssertionError(f"{path} was not refused")
@@ -74,28 +76,28 @@ class Channel(channel.Channel):
         message: bytes,
         *,
         timeout: float = 600.0,  # noqa: ASYNC109 - it is sent to the server
-        metadata: Pairs = (),
+        metadata: MetadataPairs = (),
     ) -> bytes:
         """Send one message, and return the one that answers it."""
-        what = path, message, timeout, (*self._metadata, *metadata)
-        for attempt in range(_ATTEMPTS):
-            call = self.begin(*what) or await self.begun(*what)
+        args = path, message, timeout, (*self._metadata, *metadata)
+        for attempt in range(_MAX_ATTEMPTS):
+            call = self.try_start_unary(*args) or await self.start_unary(*args)
             try:
                 return await call.future
             except asyncio.CancelledError:
                 call.rpc.cancel()
                 raise
             except RpcError:
-                if not call.rpc.unprocessed or attempt + 1 == _ATTEMPTS:
+                if not call.rpc.unprocessed or attempt + 1 == _MAX_ATTEMPTS:
                     raise
         raise AssertionError("not reached")
 
-    async def stream(
+    async def open_stream(
         self,
         path: str,
-        metadata: Pairs = (),
+        metadata: MetadataPairs = (),
         timeout: float | None = None,  # noqa: ASYNC109 - it is sent to the server
     ) -> StreamCall:
         """As that of the client, but the server may be told of a time limit."""
-        conn = self._ready() or await self._connection(None)
-        return StreamCall(conn, self._blocks.get(path, (*self._metadata, *metadata), timeout))
+        conn = self._get_ready_connection() or await self._wait_for_connection(None)
+        return StreamCall(conn, self._header_cache.get(path, (*self._metadata, *metadata), timeout))

@@ -1,6 +1,6 @@
 """Starts and operates clusters of real processes: Kvorum, etcd, or both.
 
-A cluster is a list of `Member`. Each function waits out elections, and ignores members that are
+A cluster is a list of `MemberProcess`. Each function waits out elections, and ignores members that are
 stopped or paused.
 """
 
@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from tests.harness.member import Member
+from tests.harness.member import MemberProcess
 from tests.harness.rpc import (
     HASH_KV,
     MEMBER_ADD,
@@ -19,46 +19,46 @@ from tests.harness.rpc import (
     MOVE_LEADER,
     RANGE,
     STATUS,
-    Client,
-    Rpc,
-    RpcFailed,
+    GrpcClient,
+    RpcFailedError,
+    RpcMethod,
 )
-from tests.harness.wait import WaitTimeout, wait_for
+from tests.harness.wait import WaitTimeoutError, wait_for
 
 
-def call(member: Member, rpc: Rpc, **fields: Any) -> Any:
+def call_member(member: MemberProcess, rpc: RpcMethod, **fields: Any) -> Any:
     """Make one call on a new connection. Raises RpcFailed."""
-    with Client(member.endpoint) as client:
+    with GrpcClient(member.endpoint) as client:
         return client.call(rpc, **fields)
 
 
-def retry(member: Member, rpc: Rpc, *temporary: str, **fields: Any) -> Any:
+def call_with_retry(member: MemberProcess, rpc: RpcMethod, *retryable: str, **fields: Any) -> Any:
     """Repeat a call while its error has one of these codes or texts. Raises RpcFailed."""
     last_error = ""
 
-    def attempt() -> Any:
+    def try_call() -> Any:
         nonlocal last_error
         try:
-            return call(member, rpc, **fields)
-        except RpcFailed as error:
+            return call_member(member, rpc, **fields)
+        except RpcFailedError as error:
             last_error = str(error)
-            if not any(text in last_error for text in temporary):
+            if not any(text in last_error for text in retryable):
                 raise
             return None
 
     try:
-        return wait_for(attempt, f"response to {rpc.path} from {member.name}", every=0.1)
-    except WaitTimeout as timeout:
+        return wait_for(try_call, f"response to {rpc.path} from {member.name}", interval=0.1)
+    except WaitTimeoutError as timeout:
         timeout.add_note(f"last error: {last_error}")
         raise
 
 
-def initial_cluster(cluster: Iterable[Member]) -> str:
+def format_initial_cluster(cluster: Iterable[MemberProcess]) -> str:
     """Return the value of ``--initial-cluster``."""
     return ",".join(f"{member.name}={member.peer_url}" for member in cluster)
 
 
-def start_all(cluster: Sequence[Member]) -> None:
+def start_members(cluster: Sequence[MemberProcess]) -> None:
     """Start the members together, and wait until all are healthy."""
     for member in cluster:
         member.spawn()
@@ -66,107 +66,131 @@ def start_all(cluster: Sequence[Member]) -> None:
         member.wait_ready()
 
 
-def start_cluster(cluster: Sequence[Member], *flags: str) -> list[Member]:
-    """Like `start_all`, for a new cluster."""
+def start_cluster(cluster: Sequence[MemberProcess], *flags: str) -> list[MemberProcess]:
+    """Like `start_members`, for a new cluster."""
     for member in cluster:
-        member.flags += [*flags, f"--initial-cluster={initial_cluster(cluster)}"]
-    start_all(cluster)
+        member.flags += [*flags, f"--initial-cluster={format_initial_cluster(cluster)}"]
+    start_members(cluster)
     return list(cluster)
 
 
-def wait_version(member: Member) -> None:
+def wait_for_cluster_version(member: MemberProcess) -> None:
     """etcd may be healthy seconds before it decides on the cluster's version."""
-    wait_for(lambda: b"not_decided" not in member.http("/version")[1], "cluster version")
+    wait_for(lambda: b"not_decided" not in member.http_get("/version")[1], "cluster version")
 
 
-def wait_storage_version(member: Member) -> None:
+def wait_for_storage_version(member: MemberProcess) -> None:
     """etcd 3.7 writes it up to four seconds after it has started."""
-    wait_for(lambda: b'"storage":"3.7' in member.http("/version")[1], "storage version")
+    wait_for(lambda: b'"storage":"3.7' in member.http_get("/version")[1], "storage version")
 
 
-def add_member(new: Member, cluster: Sequence[Member], *, is_learner: bool = False) -> None:
+def add_member(
+    new_member: MemberProcess, cluster: Sequence[MemberProcess], *, is_learner: bool = False
+) -> None:
     """Add a member to the configuration without starting it."""
-    wait_version(cluster[0])  # nobody can join before that
-    retry(cluster[0], MEMBER_ADD, "unhealthy", peerURLs=[new.peer_url], isLearner=is_learner)
+    wait_for_cluster_version(cluster[0])  # nobody can join before that
+    call_with_retry(
+        cluster[0], MEMBER_ADD, "unhealthy", peerURLs=[new_member.peer_url], isLearner=is_learner
+    )
 
 
-def spawn_added(new: Member, cluster: Iterable[Member]) -> None:
+def spawn_added_member(new_member: MemberProcess, cluster: Iterable[MemberProcess]) -> None:
     """Start a member that has been added, and return at once."""
-    new.initial = initial_cluster([*cluster, new])
-    new.flags.append("--initial-cluster-state=existing")
-    new.spawn()
+    new_member.initial_cluster = format_initial_cluster([*cluster, new_member])
+    new_member.flags.append("--initial-cluster-state=existing")
+    new_member.spawn()
 
 
-def join(new: Member, cluster: Sequence[Member], *, is_learner: bool = False) -> Member:
+def join_cluster(
+    new_member: MemberProcess, cluster: Sequence[MemberProcess], *, is_learner: bool = False
+) -> MemberProcess:
     """Add and start a member, and wait until it serves."""
-    add_member(new, cluster, is_learner=is_learner)
-    spawn_added(new, cluster)
-    wait_for(lambda: new.name in roles(cluster[0]), f"start of {new.name}", every=0.1)
-    id_of(new)  # a learner publishes its name before it has the log, but only responds afterwards
-    return new
+    add_member(new_member, cluster, is_learner=is_learner)
+    spawn_added_member(new_member, cluster)
+    wait_for(
+        lambda: new_member.name in get_learner_flags(cluster[0]),
+        f"start of {new_member.name}",
+        interval=0.1,
+    )
+    get_member_id(
+        new_member
+    )  # a learner publishes its name before it has the log, but only responds afterwards
+    return new_member
 
 
-def promote(learner: Member, asked: Member) -> None:
+def promote_learner(learner: MemberProcess, via: MemberProcess) -> None:
     """Make a learner a voter, as soon as it has caught up."""
-    retry(asked, MEMBER_PROMOTE, "in sync with leader", ID=id_of(learner))
-    wait_promoted(learner)
+    call_with_retry(via, MEMBER_PROMOTE, "in sync with leader", ID=get_member_id(learner))
+    wait_for_promotion(learner)
 
 
-def wait_promoted(learner: Member) -> None:
+def wait_for_promotion(learner: MemberProcess) -> None:
     """A learner may apply its promotion later than the member that confirmed it."""
-    retry(learner, RANGE, "for learner", "UNAVAILABLE", key=b"x")
+    call_with_retry(learner, RANGE, "for learner", "UNAVAILABLE", key=b"x")
 
 
-def roles(member: Member) -> dict[str, bool]:
+def get_learner_flags(member: MemberProcess) -> dict[str, bool]:
     """Return whether each member that has started is a learner."""
-    return {one.name: one.isLearner for one in call(member, MEMBER_LIST).members if one.name}
+    return {
+        peer.name: peer.isLearner for peer in call_member(member, MEMBER_LIST).members if peer.name
+    }
 
 
-def id_of(member: Member) -> int:
-    return int(retry(member, STATUS, "UNAVAILABLE").header.member_id)
+def get_member_id(member: MemberProcess) -> int:
+    return int(call_with_retry(member, STATUS, "UNAVAILABLE").header.member_id)
 
 
-def leader_of(cluster: Iterable[Member]) -> Member:
+def wait_for_leader(cluster: Iterable[MemberProcess]) -> MemberProcess:
     """Wait until all members follow one of them, and return it."""
 
-    def agreed() -> Member | None:
-        statuses = {one: retry(one, STATUS, "UNAVAILABLE") for one in cluster if one.serving}
+    def find_agreed_leader() -> MemberProcess | None:
+        statuses = {
+            member: call_with_retry(member, STATUS, "UNAVAILABLE")
+            for member in cluster
+            if member.serving
+        }
         leaders = {status.leader for status in statuses.values()}
-        return next((one for one in statuses if leaders == {statuses[one].header.member_id}), None)
+        return next(
+            (member for member in statuses if leaders == {statuses[member].header.member_id}), None
+        )
 
-    return wait_for(agreed, "leader")
+    return wait_for(find_agreed_leader, "leader")
 
 
-def leader_first(cluster: Sequence[Member]) -> list[Member]:
-    leader = leader_of(cluster)
+def sort_leader_first(cluster: Sequence[MemberProcess]) -> list[MemberProcess]:
+    leader = wait_for_leader(cluster)
     return sorted(cluster, key=lambda member: member is not leader)
 
 
-def move_leader(cluster: Iterable[Member], target: Member) -> None:
-    def moved() -> bool:
-        leader = leader_of(cluster)
+def move_leader(cluster: Iterable[MemberProcess], target: MemberProcess) -> None:
+    def try_move_leader() -> bool:
+        leader = wait_for_leader(cluster)
         if leader is not target:
-            with suppress(RpcFailed):
-                call(leader, MOVE_LEADER, targetID=id_of(target), timeout=5)
+            with suppress(RpcFailedError):
+                call_member(leader, MOVE_LEADER, targetID=get_member_id(target), timeout=5)
         return leader is target
 
-    wait_for(moved, f"transfer of leadership to {target.name}")
+    wait_for(try_move_leader, f"transfer of leadership to {target.name}")
 
 
-def assert_same_state(cluster: Iterable[Member]) -> int:
+def assert_same_state(cluster: Iterable[MemberProcess]) -> int:
     """Check that all members reach the current revision with the same hash. Return the revision."""
     serving = [member for member in cluster if member.serving]
-    revision = int(retry(serving[0], RANGE, "UNAVAILABLE", key=b"x").header.revision)
+    revision = int(call_with_retry(serving[0], RANGE, "UNAVAILABLE", key=b"x").header.revision)
     hashes = {}
     for member in serving:
-        retry(member, RANGE, "UNAVAILABLE", key=b"x")  # waits for compactions to be applied, too
-        hashes[member.name] = retry(member, HASH_KV, "UNAVAILABLE", revision=revision).hash
+        call_with_retry(
+            member, RANGE, "UNAVAILABLE", key=b"x"
+        )  # waits for compactions to be applied, too
+        hashes[member.name] = call_with_retry(
+            member, HASH_KV, "UNAVAILABLE", revision=revision
+        ).hash
     assert len(set(hashes.values())) == 1, hashes
     return revision
 
 
 @contextmanager
-def paused(*members: Member) -> Iterator[None]:
+def pause_members(*members: MemberProcess) -> Iterator[None]:
     for member in members:
         member.pause()
     try:

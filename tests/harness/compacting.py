@@ -7,39 +7,39 @@ from typing import Any
 
 from kvorum.member.backend import SortedRevisions
 from kvorum.member.mvcc import stored
-from kvorum.member.mvcc.compaction import BATCH_LIMIT, Compaction
+from kvorum.member.mvcc.compaction import COMPACTION_BATCH_LIMIT, Compaction
 from kvorum.member.mvcc.store import Store
 
 
-async def carried_out(job: Compaction, **settings: Any) -> None:
-    """Do all of it; ``settings`` are those of `Compaction.run_rest`."""
+async def run_compaction(job: Compaction, **settings: Any) -> None:
+    """Do all of it; ``settings`` are those of `Compaction.hash_and_delete`."""
     await job.wait_for_reads()
-    await job.run_index()
-    await job.run_rest(**settings)
+    await job.find_superseded()
+    await job.hash_and_delete(**settings)
 
 
-def carry_out(job: Compaction, batch_limit: int = BATCH_LIMIT) -> None:
+def run_compaction_sync(job: Compaction, batch_limit: int = COMPACTION_BATCH_LIMIT) -> None:
     """Do all of it at once, but for the hash. The store's backend has no loop."""
     store = job._store
-    store.indexer.write_now()
+    store.index_manager.flush_blocking()
     if not job.abandoned:
-        found = SortedRevisions(store.backend.path.parent)
-        start: bytes | None = None if store.index.stored is None else b""
+        revisions = SortedRevisions(store.backend.path.parent)
+        start: bytes | None = None if store.index.disk is None else b""
         while start is not None:
-            start = store.indexer._find_some(found, start, job.rev, job.rev)
-        found.sort(iter)
-        job.found(found)
-    while not job.delete_step(batch_limit):
+            start = store.index_manager._find_superseded_batch(revisions, start, job.rev, job.rev)
+        revisions.sort(iter)
+        job.set_superseded(revisions)
+    while not job.delete_batch(batch_limit):
         pass
 
 
-def forget_now(store: Store, rev: int) -> None:
-    """As `Indexer.forget`, in this thread."""
-    index, file = store.index, store.backend.derived
-    for name in stored.FORGETFUL:
+def prune_index_sync(store: Store, rev: int) -> None:
+    """As `IndexFileManager.prune_compacted`, in this thread."""
+    index, file = store.index, store.backend.index_file
+    for name in stored.PRUNED_TABLES:
         start: bytes | None = b""
         while start is not None:
-            work = partial(stored.forget, name=name, start=start, main=rev)
-            start = file.write(work)
-            index.stored = stored.StoredIndex(file.view())
-    index.forget(rev)
+            prune = partial(stored.prune_compacted_rows, name=name, start=start, main=rev)
+            start = file.write(prune)
+            index.disk = stored.DiskIndex(file.refresh_view())
+    index.compact_long_keys(rev)

@@ -12,32 +12,34 @@ from kvorum import AsyncClient, Client
 T = TypeVar("T")
 A = TypeVar("A")
 
-CROWD_SECONDS = 240.0
+TIMEOUT_SECONDS = 240.0
 
 
-def together(endpoint: str, do: Callable[[Client, A], T], arguments: Iterable[A]) -> list[T]:
+def run_clients_in_threads(
+    endpoint: str, action: Callable[[Client, A], T], arguments: Iterable[A]
+) -> list[T]:
     """Each in a thread, with a client of its own."""
 
-    def one(argument: A) -> T:
+    def run_client(argument: A) -> T:
         with Client(endpoint, timeout=30) as db:
-            return do(db, argument)
+            return action(db, argument)
 
-    given = list(arguments)
-    with ThreadPoolExecutor(len(given)) as pool:
-        return list(pool.map(one, given, timeout=CROWD_SECONDS))
+    argument_list = list(arguments)
+    with ThreadPoolExecutor(len(argument_list)) as pool:
+        return list(pool.map(run_client, argument_list, timeout=TIMEOUT_SECONDS))
 
 
-def together_async(
-    endpoint: str, do: Callable[[AsyncClient, A], Awaitable[T]], arguments: Iterable[A]
+def run_clients_in_tasks(
+    endpoint: str, action: Callable[[AsyncClient, A], Awaitable[T]], arguments: Iterable[A]
 ) -> list[T]:
     """Each in a task, with a client of its own."""
 
-    async def one(argument: A) -> T:
+    async def run_client(argument: A) -> T:
         async with AsyncClient(endpoint, timeout=30) as db:
-            return await do(db, argument)
+            return await action(db, argument)
 
-    async def all_of_them() -> list[T]:
-        async with asyncio.timeout(CROWD_SECONDS):
-            return await asyncio.gather(*map(one, arguments))
+    async def run_all_clients() -> list[T]:
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            return await asyncio.gather(*map(run_client, arguments))
 
-    return asyncio.run(all_of_them())
+    return asyncio.run(run_all_clients())

@@ -11,40 +11,40 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from kvorum.common.pb import etcdserverpb as pb
-from tests.harness.member import Member
-from tests.harness.rpc import STATUS, Client
+from tests.harness.member import MemberProcess
+from tests.harness.rpc import STATUS, GrpcClient
 from tests.harness.wait import wait_for
 
-RUN_SECONDS = 60.0
+COMMAND_TIMEOUT_SECONDS = 60.0
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class EtcdctlCommand:
     """One etcdctl command line.
 
     ``save``: a name for the first id in the output, used as ``{name}`` in later commands.
-    ``during``: commands to run while this one waits, once the server has noticed it (``noticed``
+    ``during``: commands to run while this one waits, once the server has noticed it (``ready_metric``
     tells how); it is then interrupted when it has printed ``lines`` lines, if it does not end.
-    ``blind``: patterns of text that may differ here and only here. ``unordered``: lines and the
+    ``masks``: patterns of text that may differ here and only here. ``unordered``: lines and the
     parts of comma lists may come in any order (that of random ids, for example).
     """
 
     args: tuple[str, ...]
     stdin: str | None = None
     save: str = ""
-    during: tuple[Run, ...] = ()
-    noticed: str = ""
+    during: tuple[EtcdctlCommand, ...] = ()
+    ready_metric: str = ""
     lines: int = 0
-    blind: tuple[str, ...] = ()
+    masks: tuple[str, ...] = ()
     unordered: bool = False
 
 
-def run(*args: str, **options: object) -> Run:
-    return Run(args, **options)  # type: ignore[arg-type]
+def ctl_command(*args: str, **options: object) -> EtcdctlCommand:
+    return EtcdctlCommand(args, **options)  # type: ignore[arg-type]
 
 
 @dataclass(frozen=True, slots=True)
-class Output:
+class CommandOutput:
     """What a command printed and how it ended, normalised."""
 
     code: int
@@ -53,7 +53,7 @@ class Output:
 
 
 # What may differ anywhere: times, durations, addresses of Go values, table column widths.
-_ALWAYS = [
+_DEFAULT_MASKS = [
     (r'"ts":("[^"]*"|[0-9.]+)', '"ts":"<time>"'),
     (r"0x?[0-9a-f]{8,12}/", "<pointer>/"),
     (r"etcd-endpoints://0xc[0-9a-f]+/", "etcd-endpoints://<pointer>/"),
@@ -66,107 +66,109 @@ _ALWAYS = [
 
 
 @dataclass(slots=True)
-class Side:
+class EtcdctlRunner:
     """One server, the etcdctl that talks to it, and the ids it has made up."""
 
     etcdctl: Path
-    member: Member
-    folder: Path
-    saved: dict[str, str] = field(default_factory=dict)
-    _known: list[tuple[str, str]] = field(default_factory=list)
+    member: MemberProcess
+    directory: Path
+    saved_ids: dict[str, str] = field(default_factory=dict)
+    _replacements: list[tuple[str, str]] = field(default_factory=list)
 
-    def learn_ids(self) -> None:
+    def mask_server_ids(self) -> None:
         """The ids every reply may hold, as decimal and as hex."""
-        with Client(self.member.endpoint) as client:
+        with GrpcClient(self.member.endpoint) as client:
             header = client.call(STATUS).header
-        self._remember("member", header.member_id)
-        self._remember("cluster", header.cluster_id)
-        self._known.append((self.member.endpoint, "<endpoint>"))
-        self._known.append((f"127.0.0.1:{self.member.peer_port}", "<peer>"))
+        self._mask_id("member", header.member_id)
+        self._mask_id("cluster", header.cluster_id)
+        self._replacements.append((self.member.endpoint, "<endpoint>"))
+        self._replacements.append((f"127.0.0.1:{self.member.peer_port}", "<peer>"))
 
-    def _remember(self, name: str, number: int) -> None:
+    def _mask_id(self, name: str, number: int) -> None:
         signed = number - (1 << 64) if number >> 63 else number
         for text in (str(number), str(signed), f"{number:016x}", f"{number:x}"):
-            self._known.append((text, f"<{name}>"))
+            self._replacements.append((text, f"<{name}>"))
 
-    def command(self, args: Sequence[str]) -> list[str]:
-        filled = [arg.format_map(_Filling(self.saved)) for arg in args]
-        return [str(self.etcdctl), f"--endpoints={self.member.endpoint}", *filled]
+    def build_command(self, args: Sequence[str]) -> list[str]:
+        expanded_args = [arg.format_map(_PlaceholderMap(self.saved_ids)) for arg in args]
+        return [str(self.etcdctl), f"--endpoints={self.member.endpoint}", *expanded_args]
 
-    def play(self, step: Run) -> list[Output]:
+    def run_command(self, step: EtcdctlCommand) -> list[CommandOutput]:
         """The outputs of the command and of those run during it."""
         if not step.during and not step.lines:
-            return [self._finish(step, self._run(step))]
-        return self._play_waiting(step)
+            return [self._normalize_result(step, self._run_process(step))]
+        return self._run_streaming_command(step)
 
-    def _run(self, step: Run) -> tuple[int, bytes, bytes]:
-        done = subprocess.run(
-            self.command(step.args),
+    def _run_process(self, step: EtcdctlCommand) -> tuple[int, bytes, bytes]:
+        result = subprocess.run(
+            self.build_command(step.args),
             input=(step.stdin or "").encode(),
             capture_output=True,
-            timeout=RUN_SECONDS,
-            cwd=self.folder,
+            timeout=COMMAND_TIMEOUT_SECONDS,
+            cwd=self.directory,
             check=False,
         )
-        return done.returncode, done.stdout, done.stderr
+        return result.returncode, result.stdout, result.stderr
 
-    def _play_waiting(self, step: Run) -> list[Output]:
-        before = self._noticed(step.noticed)
-        waiting = Waiting(self.command(step.args), step.stdin, self.folder)
+    def _run_streaming_command(self, step: EtcdctlCommand) -> list[CommandOutput]:
+        before = self._read_metric(step.ready_metric)
+        process = BackgroundEtcdctl(self.build_command(step.args), step.stdin, self.directory)
         try:
-            if step.noticed:
+            if step.ready_metric:
                 wait_for(
-                    lambda: self._noticed(step.noticed) > before or waiting.ended,
-                    f"{step.noticed} to grow",
+                    lambda: self._read_metric(step.ready_metric) > before or process.has_exited,
+                    f"{step.ready_metric} to grow",
                 )
-            others = [output for other in step.during for output in self.play(other)]
-            waiting.wait_lines(step.lines)
+            other_outputs = [output for other in step.during for output in self.run_command(other)]
+            process.wait_for_lines(step.lines)
         finally:
-            ended = waiting.interrupt()
-        return [self._finish(step, ended), *others]
+            result = process.interrupt()
+        return [self._normalize_result(step, result), *other_outputs]
 
-    def _noticed(self, what: str) -> float:
+    def _read_metric(self, metric: str) -> float:
         """A number that the server raises when it knows of the waiting command."""
-        if not what:
+        if not metric:
             return 0
-        if what == "revision":
-            with Client(self.member.endpoint) as client:
+        if metric == "revision":
+            with GrpcClient(self.member.endpoint) as client:
                 return float(client.call(STATUS).header.revision)
-        _, body = self.member.http("/metrics")
-        found = re.search(rf"^{what}(?:{{[^}}]*}})? ([0-9.e+]+)$", body.decode(), re.MULTILINE)
-        assert found is not None, f"no metric {what}"
-        return float(found[1])
+        _, body = self.member.http_get("/metrics")
+        match = re.search(rf"^{metric}(?:{{[^}}]*}})? ([0-9.e+]+)$", body.decode(), re.MULTILINE)
+        assert match is not None, f"no metric {metric}"
+        return float(match[1])
 
-    def _finish(self, step: Run, ended: tuple[int, bytes, bytes]) -> Output:
-        code, stdout, stderr = ended
+    def _normalize_result(
+        self, step: EtcdctlCommand, result: tuple[int, bytes, bytes]
+    ) -> CommandOutput:
+        code, stdout, stderr = result
         if step.save:
-            self._save(step.save, stdout.decode())
-        text = _as_text(step.args, stdout)
-        text = self.normal(text, step.blind)
-        return Output(
+            self._save_first_id(step.save, stdout.decode())
+        text = _decode_output(step.args, stdout)
+        text = self.normalize_output(text, step.masks)
+        return CommandOutput(
             code,
             "\n".join(sorted(re.split('[\n,"]', text))) if step.unordered else text,
-            self.normal(stderr.decode("utf-8", "backslashreplace"), step.blind),
+            self.normalize_output(stderr.decode("utf-8", "backslashreplace"), step.masks),
         )
 
-    def _save(self, name: str, text: str) -> None:
+    def _save_first_id(self, name: str, text: str) -> None:
         """The first id printed, in hex words or as a JSON number."""
-        found = re.search(r"\b([0-9a-f]{14,16})\b|\"ID\":(\d+)", text)
-        assert found is not None, f"no id in {text!r}"
-        self.saved[name] = found[1] or f"{int(found[2]):x}"
-        self._remember(name, int(self.saved[name], 16))
+        match = re.search(r"\b([0-9a-f]{14,16})\b|\"ID\":(\d+)", text)
+        assert match is not None, f"no id in {text!r}"
+        self.saved_ids[name] = match[1] or f"{int(match[2]):x}"
+        self._mask_id(name, int(self.saved_ids[name], 16))
 
-    def normal(self, text: str, blind: Sequence[str] = ()) -> str:
-        for known, label in self._known:
-            text = text.replace(known, label)
-        for pattern in blind:
+    def normalize_output(self, text: str, masks: Sequence[str] = ()) -> str:
+        for literal, label in self._replacements:
+            text = text.replace(literal, label)
+        for pattern in masks:
             text = re.sub(pattern, "<blind>", text, flags=re.MULTILINE)
-        for pattern, label in _ALWAYS:
+        for pattern, label in _DEFAULT_MASKS:
             text = re.sub(pattern, label, text)
         return text
 
 
-_MESSAGES = {
+_RESPONSE_TYPES = {
     "put": pb.PutResponse,
     "get": pb.RangeResponse,
     "del": pb.DeleteRangeResponse,
@@ -175,36 +177,36 @@ _MESSAGES = {
 }
 
 
-def _as_text(args: Sequence[str], stdout: bytes) -> str:
+def _decode_output(args: Sequence[str], stdout: bytes) -> str:
     """The output as text; a binary message in the text form, its varying ids as numbers."""
     if "protobuf" in args and stdout:
-        message = _MESSAGES[args[0]].FromString(stdout)
+        message = _RESPONSE_TYPES[args[0]].FromString(stdout)
         message.header.raft_term = 0
         return str(message)
     return stdout.decode("utf-8", "backslashreplace")
 
 
-class _Filling(dict[str, str]):
+class _PlaceholderMap(dict[str, str]):
     """Leaves alone what is in braces but no saved name."""
 
     def __missing__(self, key: str) -> str:
         return "{" + key + "}"
 
 
-class Waiting:
+class BackgroundEtcdctl:
     """An etcdctl that prints as things happen, until it is interrupted."""
 
-    def __init__(self, command: list[str], stdin: str | None, folder: Path) -> None:
-        self._lines = threading.Condition()
+    def __init__(self, command: list[str], stdin: str | None, directory: Path) -> None:
+        self._output_changed = threading.Condition()
         self._stdout = bytearray()
         self._process = subprocess.Popen(
             command,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
-            cwd=folder,
+            cwd=directory,
         )
-        self._reader = threading.Thread(target=self._read, daemon=True)
+        self._reader = threading.Thread(target=self._read_stdout, daemon=True)
         self._reader.start()
         assert self._process.stdin is not None
         if stdin is not None:
@@ -212,33 +214,34 @@ class Waiting:
             self._process.stdin.flush()
 
     @property
-    def ended(self) -> bool:
+    def has_exited(self) -> bool:
         return self._process.poll() is not None
 
-    def _read(self) -> None:
+    def _read_stdout(self) -> None:
         assert self._process.stdout is not None
         while data := self._process.stdout.read1():
-            with self._lines:
+            with self._output_changed:
                 self._stdout += data
-                self._lines.notify_all()
-        with self._lines:
-            self._lines.notify_all()
+                self._output_changed.notify_all()
+        with self._output_changed:
+            self._output_changed.notify_all()
 
-    def wait_lines(self, count: int) -> None:
-        with self._lines:
-            enough = self._lines.wait_for(
-                lambda: self._stdout.count(b"\n") >= count or self.ended, RUN_SECONDS
+    def wait_for_lines(self, count: int) -> None:
+        with self._output_changed:
+            enough = self._output_changed.wait_for(
+                lambda: self._stdout.count(b"\n") >= count or self.has_exited,
+                COMMAND_TIMEOUT_SECONDS,
             )
         assert enough, f"only {self._stdout!r} instead of {count} lines"
 
     def interrupt(self) -> tuple[int, bytes, bytes]:
-        if not self.ended:
+        if not self.has_exited:
             self._process.send_signal(signal.SIGINT)
         assert self._process.stdin is not None
         assert self._process.stderr is not None
         # Its input stays open until it is gone: the end of it would be an error to some commands.
-        code = self._process.wait(RUN_SECONDS)
+        code = self._process.wait(COMMAND_TIMEOUT_SECONDS)
         stderr = self._process.stderr.read()
         self._process.stdin.close()
-        self._reader.join(RUN_SECONDS)
+        self._reader.join(COMMAND_TIMEOUT_SECONDS)
         return code, bytes(self._stdout), stderr

@@ -9,7 +9,7 @@ from typing import Any
 
 from kvorum.member.backend import Backend
 
-COMMIT_POINTS = [
+COMMIT_FAILPOINTS = [
     "commitBeforePreCommitHook",
     "commitAfterPreCommitHook",
     "beforeWritebackBuf",
@@ -22,18 +22,20 @@ COMMIT_POINTS = [
 """The failpoints of a commit."""
 
 
-def run(path: Path, scenario: Callable[[Backend], Awaitable[None]], **options: Any) -> None:
-    async def main() -> None:
+def run_with_backend(
+    path: Path, scenario: Callable[[Backend], Awaitable[None]], **options: Any
+) -> None:
+    async def run_scenario() -> None:
         backend = Backend(path / "kvorum.mdb", loop=asyncio.get_running_loop(), **options)
         try:
             await scenario(backend)
         finally:
             backend.close()
 
-    asyncio.run(main())
+    asyncio.run(run_scenario())
 
 
-def content_on_disk(path: Path) -> dict[bytes, bytes]:
+def read_meta_bucket(path: Path) -> dict[bytes, bytes]:
     """What is in bucket meta."""
     backend = Backend(path / "kvorum.mdb")
     content = dict(backend.range("meta", b"", None))

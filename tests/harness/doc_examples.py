@@ -33,27 +33,29 @@ from typing import Any, Final, NamedTuple
 
 from tests.harness.ports import free_port
 from tests.harness.project import ROOT
-from tests.harness.wait import WaitTimeout, wait_for
+from tests.harness.wait import WaitTimeoutError, wait_for
 
-EXAMPLE: Final = re.compile(
+EXAMPLE_PATTERN: Final = re.compile(
     r'^```(?P<language>\w*)(?: title="(?P<terminal>[^"\n]*)")?\n(?P<text>(?:.*\n)*?)```$'
     r"|^\|.*\| new code \|\n\|[- |]*\n(?P<rows>(?:\|.*\n)+)",
     re.MULTILINE,
 )
-NAMED: Final = re.compile(r"# (\w+\.\w+)\n")
-INCLUDED: Final = re.compile(r'--8<-- "(.*)"\n')
-CODE: Final = re.compile(r"`([^`]+)`")
-PREPARED: Final = re.compile(r"^(python3 -m venv|\. \.venv/|pip install).*\n", re.MULTILINE)
+FILENAME_PATTERN: Final = re.compile(r"# (\w+\.\w+)\n")
+INCLUDE_PATTERN: Final = re.compile(r'--8<-- "(.*)"\n')
+INLINE_CODE_PATTERN: Final = re.compile(r"`([^`]+)`")
+INSTALL_COMMAND_PATTERN: Final = re.compile(
+    r"^(python3 -m venv|\. \.venv/|pip install).*\n", re.MULTILINE
+)
 """Commands whose work is done where the tests run: only a reader who ``installs`` needs them."""
-PASSING: Final = re.compile(r'(?<=in )\d+\.\d+s|(?<=_id":")\d+')
+VOLATILE_OUTPUT_PATTERN: Final = re.compile(r'(?<=in )\d+\.\d+s|(?<=_id":")\d+')
 """What differs from one run to the next: times, and the ids of members."""
-PROXY_PORT: Final = re.compile(r":2379\d\b")
+PROXY_PORT_PATTERN: Final = re.compile(r":2379\d\b")
 """Each of these ports is replaced with a free one."""
-SECONDS: Final = 60.0
-INSTALL_SECONDS: Final = 400.0
+COMMAND_TIMEOUT_SECONDS: Final = 60.0
+INSTALL_TIMEOUT_SECONDS: Final = 400.0
 
 
-class Example(NamedTuple):
+class DocExample(NamedTuple):
     """A block of a page, or a table that compares."""
 
     language: str
@@ -62,172 +64,189 @@ class Example(NamedTuple):
     line: int
 
 
-def examples(page: Path) -> list[Example]:
+def extract_doc_examples(page: Path) -> list[DocExample]:
     """All of them, in their order."""
     text = page.read_text()
-    found = []
-    for match in EXAMPLE.finditer(text):
+    examples = []
+    for match in EXAMPLE_PATTERN.finditer(text):
         line = text.count("\n", 0, match.start()) + 1
         if match["rows"]:
             rows = match["rows"].splitlines()
-            code = ("\n".join(CODE.findall(row.split(" | ")[-1])) for row in rows)
-            found += [Example("python", "", new, line + 2 + i) for i, new in enumerate(code) if new]
+            code = ("\n".join(INLINE_CODE_PATTERN.findall(row.split(" | ")[-1])) for row in rows)
+            examples += [
+                DocExample("python", "", snippet, line + 2 + i)
+                for i, snippet in enumerate(code)
+                if snippet
+            ]
         else:
-            found.append(Example(match["language"], match["terminal"] or "", match["text"], line))
-    return found
+            examples.append(
+                DocExample(match["language"], match["terminal"] or "", match["text"], line)
+            )
+    return examples
 
 
-class Terminal:
+class BackgroundShellCommand:
     """What was started last in one of the reader's terminals."""
 
-    def __init__(self, command: str, folder: Path, environment: Mapping[str, str]) -> None:
-        self._seen = 0
-        self._output = folder / ".output"
-        with self._output.open("w") as output:  # a pipe could be full
+    def __init__(self, command: str, directory: Path, environment: Mapping[str, str]) -> None:
+        self._read_offset = 0
+        self._output_path = directory / ".output"
+        with self._output_path.open("w") as output:  # a pipe could be full
             self._process = subprocess.Popen(
                 ["sh", "-c", command],
-                cwd=folder,
+                cwd=directory,
                 env=environment,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.DEVNULL,
                 start_new_session=True,
             )
-        self._output = self._output.rename(folder / f".output{self._process.pid}")
+        self._output_path = self._output_path.rename(directory / f".output{self._process.pid}")
 
-    def shows(self, expected: str) -> None:
+    def expect_output(self, expected: str) -> None:
         """Wait until this was printed after what was seen before, and nothing else."""
 
-        def new() -> str:
-            return self._output.read_text()[self._seen :]
+        def read_new_output() -> str:
+            return self._output_path.read_text()[self._read_offset :]
 
-        with suppress(WaitTimeout):  # the comparison tells more
-            wait_for(lambda: len(new()) >= len(expected), expected, timeout=SECONDS)
-        assert new() == expected
-        self._seen += len(expected)
+        with suppress(WaitTimeoutError):  # the comparison tells more
+            wait_for(
+                lambda: len(read_new_output()) >= len(expected),
+                expected,
+                timeout=COMMAND_TIMEOUT_SECONDS,
+            )
+        assert read_new_output() == expected
+        self._read_offset += len(expected)
 
     def interrupt(self) -> None:
         """Ctrl-C, and wait for the end."""
-        self._end(signal.SIGINT)
+        self._signal_and_wait(signal.SIGINT)
 
     def close(self) -> None:
-        self._end(signal.SIGKILL)
+        self._signal_and_wait(signal.SIGKILL)
 
-    def _end(self, number: signal.Signals) -> None:
+    def _signal_and_wait(self, signum: signal.Signals) -> None:
         if self._process.poll() is None:
-            os.killpg(self._process.pid, number)
-            self._process.wait(SECONDS)
+            os.killpg(self._process.pid, signum)
+            self._process.wait(COMMAND_TIMEOUT_SECONDS)
 
 
-class Reader:
+class DocExampleRunner:
     """Somebody who follows a page, with programs started with ``environment``."""
 
     def __init__(
-        self, folder: Path, environment: Mapping[str, str], *, installs: bool = False
+        self, directory: Path, environment: Mapping[str, str], *, run_installs: bool = False
     ) -> None:
-        self.tests = 0
+        self.test_count = 0
         """How many test functions were kept for pytest."""
-        self._folder = folder
+        self._directory = directory
         self._environment = environment
-        self._installs = installs
-        self._names: dict[str, Any] = {"__name__": "__main__"}
-        self._printed = ""
-        self._terminals: dict[str, Terminal] = {}
-        self._looks_at = ""
+        self._run_installs = run_installs
+        self._globals: dict[str, Any] = {"__name__": "__main__"}
+        self._last_output = ""
+        self._terminals: dict[str, BackgroundShellCommand] = {}
+        self._current_terminal = ""
         """The terminal of the last command, if it has a name."""
         self._loop = asyncio.Runner()
 
     def close(self) -> None:
         for terminal in self._terminals.values():
             terminal.close()
-        for value in self._names.values():
+        for value in self._globals.values():
             if hasattr(value, "namespace") and not isinstance(value, type):
-                closing = value.close()  # a client that the page had no reason to close
-                if iscoroutine(closing):
-                    self._loop.run(closing)
+                result = value.close()  # a client that the page had no reason to close
+                if iscoroutine(result):
+                    self._loop.run(result)
         self._loop.close()
 
-    def follow(self, page: Path) -> None:
-        free = cache(lambda _: f":{free_port()}")
-        for example in examples(page):
-            text = PROXY_PORT.sub(lambda found: free(found[0]), example.text)
-            place = f"{page.name}, line {example.line}"
+    def run_page(self, page: Path) -> None:
+        remap_port = cache(lambda _: f":{free_port()}")
+        for example in extract_doc_examples(page):
+            text = PROXY_PORT_PATTERN.sub(lambda match: remap_port(match[0]), example.text)
+            location = f"{page.name}, line {example.line}"
             try:
-                self._do(example._replace(text=text), place)
+                self._run_example(example._replace(text=text), location)
             except Exception as error:
-                error.add_note(f"{place}:\n{example.text}")
+                error.add_note(f"{location}:\n{example.text}")
                 raise
 
-    def _do(self, example: Example, place: str) -> None:
+    def _run_example(self, example: DocExample, location: str) -> None:
         text = example.text
-        if included := INCLUDED.fullmatch(text):
+        if included := INCLUDE_PATTERN.fullmatch(text):
             assert ROOT.joinpath(included[1]).exists()
         elif example.language in ("text", "json"):
-            self._compare(example)
+            self._check_output(example)
         elif example.language == "sh":
-            command = text if self._installs else PREPARED.sub("", text)
-            self._type(command, example.terminal)
-        elif named := NAMED.match(text):
-            folder = self._next_tests() if named[1] == "conftest.py" else self._folder
-            (folder / named[1]).write_text(text)
+            command = text if self._run_installs else INSTALL_COMMAND_PATTERN.sub("", text)
+            self._run_shell(command, example.terminal)
+        elif filename_match := FILENAME_PATTERN.match(text):
+            directory = (
+                self._make_next_test_dir()
+                if filename_match[1] == "conftest.py"
+                else self._directory
+            )
+            (directory / filename_match[1]).write_text(text)
         elif example.language == "python" and "def test_" in text:
-            self._keep(text)
+            self._save_test(text)
         elif example.language == "python":
-            self._run(text, "\n" * example.line, place)
+            self._run_python(text, "\n" * example.line, location)
         else:
             raise AssertionError("nobody knows how to try this")
 
-    def _compare(self, example: Example) -> None:
-        if terminal := example.terminal or self._looks_at:
-            self._terminals[terminal].shows(example.text)
+    def _check_output(self, example: DocExample) -> None:
+        if terminal := example.terminal or self._current_terminal:
+            self._terminals[terminal].expect_output(example.text)
         else:
             printed, expected = (
-                PASSING.sub("", text).rstrip("\n") for text in (self._printed, example.text)
+                VOLATILE_OUTPUT_PATTERN.sub("", text).rstrip("\n")
+                for text in (self._last_output, example.text)
             )
             assert printed == expected
 
-    def _type(self, command: str, name: str) -> None:
-        self._looks_at = name
+    def _run_shell(self, command: str, name: str) -> None:
+        self._current_terminal = name
         if command == "^C\n":
             self._terminals[name].interrupt()
         elif name and command:
             if name in self._terminals:
                 self._terminals[name].interrupt()
-            self._terminals[name] = Terminal(command, self._folder, self._environment)
+            self._terminals[name] = BackgroundShellCommand(
+                command, self._directory, self._environment
+            )
         elif command:
-            done = subprocess.run(
+            result = subprocess.run(
                 ["sh", "-c", command],
-                cwd=self._folder,
+                cwd=self._directory,
                 env=self._environment,
                 capture_output=True,
                 text=True,
-                timeout=INSTALL_SECONDS if self._installs else SECONDS,
+                timeout=INSTALL_TIMEOUT_SECONDS if self._run_installs else COMMAND_TIMEOUT_SECONDS,
                 check=False,
             )
-            assert done.stdout or not done.returncode, done.stderr
-            self._printed = done.stdout
+            assert result.stdout or not result.returncode, result.stderr
+            self._last_output = result.stdout
 
-    def _run(self, text: str, above: str, place: str) -> None:
-        self._looks_at = ""
-        code = compile(above + text, place, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+    def _run_python(self, text: str, padding: str, location: str) -> None:
+        self._current_terminal = ""
+        code = compile(padding + text, location, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
         with redirect_stdout(StringIO()) as printed:
-            result = eval(code, self._names)
+            result = eval(code, self._globals)
             if iscoroutine(result):
                 self._loop.run(result)
-        self._printed = printed.getvalue()
+        self._last_output = printed.getvalue()
 
-    def _keep(self, text: str) -> None:
-        (self._next_tests() / f"test_example_{self.tests}.py").write_text(text)
-        self.tests += text.count("def test_")
+    def _save_test(self, text: str) -> None:
+        (self._make_next_test_dir() / f"test_example_{self.test_count}.py").write_text(text)
+        self.test_count += text.count("def test_")
 
-    def _next_tests(self) -> Path:
+    def _make_next_test_dir(self) -> Path:
         """Each test has a folder of its own, with the ``conftest.py`` that stands before it."""
-        folder = self._folder / f"tests_{self.tests}"
-        folder.mkdir(exist_ok=True)
-        return folder
+        directory = self._directory / f"tests_{self.test_count}"
+        directory.mkdir(exist_ok=True)
+        return directory
 
 
-def own_server() -> dict[str, str]:
+def make_free_port_env() -> dict[str, str]:
     """For a page that starts a server: free ports in the place of etcd's."""
     client, peer = (f"127.0.0.1:{free_port()}" for _ in range(2))
     return {

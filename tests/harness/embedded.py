@@ -14,17 +14,17 @@ from kvorum.common.h2.client.calls import StreamCall
 from kvorum.common.h2.core import RpcError
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.embed import Member
-from tests.harness.channels import CALL_SECONDS, Channel
-from tests.harness.loops import story as story  # for those who use the rest
-from tests.harness.loops import until
+from tests.harness.channels import CALL_TIMEOUT_SECONDS, GrpcChannel
+from tests.harness.loops import async_test as async_test  # for those who use the rest
+from tests.harness.loops import poll_until
 from tests.harness.ports import free_port
 
 
-def config_of(folder: Path, **settings: Any) -> ServerConfig:
+def make_member_config(directory: Path, **settings: Any) -> ServerConfig:
     """Settings of a member with a port of its own, and without waiting for the disk."""
     client, peer = (parse_urls(f"http://127.0.0.1:{free_port()}") for _ in range(2))
     defaults: dict[str, Any] = {
-        "data_dir": str(folder / "data"),
+        "data_dir": str(directory / "data"),
         "name": "m",
         "listen_client_urls": client,
         "advertise_client_urls": settings.get("listen_client_urls", client),
@@ -35,7 +35,7 @@ def config_of(folder: Path, **settings: Any) -> ServerConfig:
     return make_config(**(defaults | settings))
 
 
-class Client(Channel):
+class MemberClient(GrpcChannel):
     """A connection to the member with these settings. All calls carry ``token``, if any."""
 
     def __init__(self, config: ServerConfig, token: str | None = None) -> None:
@@ -43,37 +43,39 @@ class Client(Channel):
         metadata = [] if token is None else [("token", token)]
         super().__init__("127.0.0.1", config.listen_client_urls[0].port, metadata=metadata)
 
-    def another(self, token: str | None = None) -> Client:
+    def new_connection(self, token: str | None = None) -> MemberClient:
         """A second connection to the same member."""
-        return Client(self._config, token)
+        return MemberClient(self._config, token)
 
 
-def status(error: type[EtcdError]) -> tuple[Code, str]:
+def to_grpc_status(error: type[EtcdError]) -> tuple[Code, str]:
     """What a client sees of one of etcd's errors."""
     return error.code, error.message
 
 
-def here(config: ServerConfig) -> Member:
+def make_inprocess_member(config: ServerConfig) -> Member:
     """A member that does everything in this process."""
     member = Member(config)
-    member.is_one_process = True
+    member.runs_sidecar_inline = True
     return member
 
 
-async def started(config: ServerConfig) -> tuple[Member, Client]:
+async def start_member_and_client(config: ServerConfig) -> tuple[Member, MemberClient]:
     """A member that the test stops itself, and a client of it."""
-    member = here(config)
+    member = make_inprocess_member(config)
     await member.start()
-    return member, Client(config)
+    return member, MemberClient(config)
 
 
 @asynccontextmanager
-async def member_on(config: ServerConfig) -> AsyncIterator[tuple[Member, Client]]:
+async def run_member_with_config(
+    config: ServerConfig,
+) -> AsyncIterator[tuple[Member, MemberClient]]:
     """A member that serves and has come to rest, and a client of it."""
     # Tests make members fail on purpose, which leaving an ``async with`` block would raise.
-    member, client = await started(config)
+    member, client = await start_member_and_client(config)
     try:
-        await until(lambda: member.server.state.cluster.version)
+        await poll_until(lambda: member.server.state.cluster.version)
         yield member, client
     finally:
         await client.close()
@@ -81,23 +83,25 @@ async def member_on(config: ServerConfig) -> AsyncIterator[tuple[Member, Client]
 
 
 @asynccontextmanager
-async def serving(folder: Path, **settings: Any) -> AsyncIterator[tuple[Member, Client]]:
+async def run_embedded_member(
+    directory: Path, **settings: Any
+) -> AsyncIterator[tuple[Member, MemberClient]]:
     """The same in a folder of the test's own."""
-    async with member_on(config_of(folder, **settings)) as pair:
+    async with run_member_with_config(make_member_config(directory, **settings)) as pair:
         yield pair
 
 
-async def read(stream: StreamCall, kind: Any) -> Any:
+async def read_stream_message(stream: StreamCall, message_type: Any) -> Any:
     """The next message of a stream; None after the last."""
-    async with asyncio.timeout(CALL_SECONDS):
+    async with asyncio.timeout(CALL_TIMEOUT_SECONDS):
         message = await stream.recv()
-    return None if message is None else kind.FromString(message)
+    return None if message is None else message_type.FromString(message)
 
 
-async def ending(stream: StreamCall) -> tuple[Code, str]:
+async def wait_for_stream_end(stream: StreamCall) -> tuple[Code, str]:
     """How a stream ends, whatever comes before."""
     try:
-        async with asyncio.timeout(CALL_SECONDS):
+        async with asyncio.timeout(CALL_TIMEOUT_SECONDS):
             while await stream.recv() is not None:
                 pass
     except RpcError as error:
@@ -105,6 +109,6 @@ async def ending(stream: StreamCall) -> tuple[Code, str]:
     return Code.OK, ""
 
 
-def op(kind: str, **fields: Any) -> pb.RequestOp:
-    """One operation of a transaction: ``op("put", key=b"k")``."""
+def txn_op(kind: str, **fields: Any) -> pb.RequestOp:
+    """One operation of a transaction: ``txn_op("put", key=b"k")``."""
     return pb.RequestOp(**{f"request_{kind}": fields})

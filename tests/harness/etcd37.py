@@ -10,81 +10,90 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from tests.harness.binaries import Binaries
-from tests.harness.cached import alone_in, cache_folder
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.cached import get_cache_dir, lock_directory
 from tests.harness.project import ROOT
 
-SOURCE = ROOT / "tests/interop/etcd37"
-BUILD_SECONDS = 900.0
-BUILT_BY_HAND = "KVORUM_ETCD37"
+SOURCE_DIR = ROOT / "tests/interop/etcd37"
+BUILD_TIMEOUT_SECONDS = 900.0
+PREBUILT_ENV_VAR = "KVORUM_ETCD37"
 """Names a binary to take instead; etcdctl and etcdutl are looked for beside it."""
-PACKAGES = {
+GO_PACKAGES = {
     "etcdctl": "go.etcd.io/etcd/etcdctl/v3",
     "etcdutl": "go.etcd.io/etcd/etcdutl/v3",
     "etcd": ".",  # the last one: where it is, the others are
 }
 
 
-def has_go() -> bool:
-    """Whether `etcd37` can be expected to work."""
-    return bool(os.environ.get(BUILT_BY_HAND)) or shutil.which("go") is not None
+def can_build_etcd37() -> bool:
+    """Whether `ensure_etcd37` can be expected to work."""
+    return bool(os.environ.get(PREBUILT_ENV_VAR)) or shutil.which("go") is not None
 
 
-def is_built() -> bool:
-    """Whether `etcd37` has nothing to build, which takes minutes."""
-    return bool(os.environ.get(BUILT_BY_HAND)) or (_folder() / "etcd").exists()
+def is_etcd37_built() -> bool:
+    """Whether `ensure_etcd37` has nothing to build, which takes minutes."""
+    return bool(os.environ.get(PREBUILT_ENV_VAR)) or (_get_build_dir() / "etcd").exists()
 
 
-def etcd37() -> tuple[Path | None, str]:
+def ensure_etcd37() -> tuple[Path | None, str]:
     """The program, or why there is none. Built once for each state of the source."""
-    given = os.environ.get(BUILT_BY_HAND)
-    if given:
-        return Path(given), ""
+    prebuilt = os.environ.get(PREBUILT_ENV_VAR)
+    if prebuilt:
+        return Path(prebuilt), ""
     go = shutil.which("go")
     if go is None:
         return None, "there is no Go toolchain"
-    folder = _folder()
-    with alone_in(folder):
-        for name, package in PACKAGES.items():
-            why = "" if (folder / name).exists() else _build(go, package, folder / name)
-            if why:
-                return None, why
-    return folder / "etcd", ""
+    directory = _get_build_dir()
+    with lock_directory(directory):
+        for name, package in GO_PACKAGES.items():
+            error = (
+                ""
+                if (directory / name).exists()
+                else _build_go_binary(go, package, directory / name)
+            )
+            if error:
+                return None, error
+    return directory / "etcd", ""
 
 
-def tools37() -> tuple[Binaries | None, str]:
+def ensure_etcd37_binaries() -> tuple[EtcdBinaries | None, str]:
     """etcd 3.7 with etcdctl and etcdutl, or why there is none."""
-    program, why = etcd37()
-    if program is None:
-        return None, why
-    found = Binaries(program, program.with_name("etcdctl"), program.with_name("etcdutl"))
-    if not (found.etcdctl.exists() and found.etcdutl.exists()):
-        return None, f"there are no etcdctl and etcdutl beside {program}"
-    return found, ""
+    binary, error = ensure_etcd37()
+    if binary is None:
+        return None, error
+    binaries = EtcdBinaries(binary, binary.with_name("etcdctl"), binary.with_name("etcdutl"))
+    if not (binaries.etcdctl.exists() and binaries.etcdutl.exists()):
+        return None, f"there are no etcdctl and etcdutl beside {binary}"
+    return binaries, ""
 
 
-def _build(go: str, package: str, program: Path) -> str:
-    half = program.with_suffix(".new")
+def _build_go_binary(go: str, package: str, binary: Path) -> str:
+    temp_path = binary.with_suffix(".new")
     no_debug_info = ["-gcflags=all=-dwarf=false", "-ldflags=-w"]  # builds faster
-    command = [go, "build", "-trimpath", *no_debug_info, "-o", str(half), package]
+    command = [go, "build", "-trimpath", *no_debug_info, "-o", str(temp_path), package]
     try:
-        done = subprocess.run(
-            command, cwd=SOURCE, capture_output=True, text=True, timeout=BUILD_SECONDS, check=False
+        result = subprocess.run(
+            command,
+            cwd=SOURCE_DIR,
+            capture_output=True,
+            text=True,
+            timeout=BUILD_TIMEOUT_SECONDS,
+            check=False,
         )
     except subprocess.TimeoutExpired:
-        return f"go build took more than {BUILD_SECONDS:g} s"
-    if done.returncode != 0:
-        return f"go build failed: {done.stderr.strip()[-500:]}"
-    half.rename(program)
+        return f"go build took more than {BUILD_TIMEOUT_SECONDS:g} s"
+    if result.returncode != 0:
+        return f"go build failed: {result.stderr.strip()[-500:]}"
+    temp_path.rename(binary)
     return ""
 
 
-def _folder() -> Path:
-    return cache_folder("etcd37", SOURCE.iterdir())
+def _get_build_dir() -> Path:
+    return get_cache_dir("etcd37", SOURCE_DIR.iterdir())
 
 
 if __name__ == "__main__":
-    server, problem = etcd37()
+    server, problem = ensure_etcd37()
     if server is None:
         raise SystemExit(f"cannot build etcd 3.7: {problem}")
     print(server)

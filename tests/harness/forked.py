@@ -29,9 +29,12 @@ from pathlib import Path
 from pkgutil import iter_modules
 from typing import IO, Any, Final, NamedTuple, NoReturn
 
-SECONDS: Final = 60.0
-_TOOLS: Final = {"kvorumctl": "kvorum.commands.tools.ctl", "kvorumutl": "kvorum.commands.tools.utl"}
-_LATER: Final = (
+TIMEOUT_SECONDS: Final = 60.0
+_TOOL_PACKAGES: Final = {
+    "kvorumctl": "kvorum.commands.tools.ctl",
+    "kvorumutl": "kvorum.commands.tools.utl",
+}
+_LAZY_MODULES: Final = (
     "kvorum.member.api.rpc.auth",
     "kvorum.member.api.rpc.cluster",
     "kvorum.member.api.rpc.election",
@@ -49,41 +52,41 @@ _LATER: Final = (
 _PR_SET_CHILD_SUBREAPER: Final = 36  # of prctl(2)
 
 
-def wait_for_exit(process: subprocess.Popen[bytes] | Forked, timeout: float) -> None:
+def wait_for_exit(process: subprocess.Popen[bytes] | ForkedProcess, timeout: float) -> None:
     """Return as soon as the process has exited, or after ``timeout`` seconds."""
     if process.poll() is not None:
         return
     if not hasattr(os, "pidfd_open"):  # as in conda's Python
-        until = time.monotonic() + timeout
-        while process.poll() is None and time.monotonic() < until:
+        deadline = time.monotonic() + timeout
+        while process.poll() is None and time.monotonic() < deadline:
             time.sleep(0.01)
         return
-    watched = os.pidfd_open(process.pid)
+    pidfd = os.pidfd_open(process.pid)
     try:
-        select.select([watched], [], [], timeout)
+        select.select([pidfd], [], [], timeout)
     finally:
-        os.close(watched)
+        os.close(pidfd)
 
 
-class Forked:
+class ForkedProcess:
     """A child of this process that was not started by `subprocess.Popen`, and is used like one."""
 
     def __init__(self, pid: int, args: Sequence[str]) -> None:
         self.pid = pid
         self.args = args
         self.returncode: int | None = None
-        self.memory = 0
+        self.peak_memory_mib = 0
         """The most that it had, in MiB. Known once it has ended."""
 
     def poll(self) -> int | None:
         if self.returncode is None:
-            pid, status, used = os.wait4(self.pid, os.WNOHANG)
+            pid, status, usage = os.wait4(self.pid, os.WNOHANG)
             if pid:
                 self.returncode = os.waitstatus_to_exitcode(status)
-                self.memory = used.ru_maxrss >> 10
+                self.peak_memory_mib = usage.ru_maxrss >> 10
         return self.returncode
 
-    def wait(self, timeout: float = SECONDS) -> int:
+    def wait(self, timeout: float = TIMEOUT_SECONDS) -> int:
         """The exit code. Raises subprocess.TimeoutExpired."""
         wait_for_exit(self, timeout)
         code = self.poll()
@@ -91,93 +94,93 @@ class Forked:
             raise subprocess.TimeoutExpired(list(self.args), timeout)
         return code
 
-    def send_signal(self, number: int) -> None:
+    def send_signal(self, signum: int) -> None:
         if self.poll() is None:
-            os.kill(self.pid, number)
+            os.kill(self.pid, signum)
 
     def kill(self) -> None:
         self.send_signal(signal.SIGKILL)
 
 
-class Launcher:
+class ForkServer:
     """The process that has the imports. It ends when this one does."""
 
     def __init__(self) -> None:
-        self._turn = threading.Lock()
-        self._control, theirs = socket.socketpair()
-        self._control.settimeout(SECONDS)
-        with theirs:
+        self._lock = threading.Lock()
+        self._control, child_end = socket.socketpair()
+        self._control.settimeout(TIMEOUT_SECONDS)
+        with child_end:
             self._process = subprocess.Popen(
-                [sys.executable, "-P", __file__, str(theirs.fileno())],
+                [sys.executable, "-P", __file__, str(child_end.fileno())],
                 stdin=subprocess.DEVNULL,
-                pass_fds=[theirs.fileno()],
+                pass_fds=[child_end.fileno()],
                 start_new_session=True,  # Ctrl-C is for the tests, which still want their members
             )
 
-    def start(
+    def spawn(
         self,
         command: Sequence[str],
         env: Mapping[str, str],
-        out: IO[bytes],
+        stdout: IO[bytes],
         *,
-        errors: IO[bytes] | None = None,
+        stderr: IO[bytes] | None = None,
         stdin: int | None = None,
-        folder: Path | None = None,
-    ) -> Forked:
-        """Run one of our programs, or ``python -c`` with code that uses them. ``out`` takes what it
-        prints, also on standard error if there is no ``errors``."""
-        question = json.dumps([command, dict(env), str(folder or Path.cwd())]).encode()
-        with self._turn, _adopting():
-            files = [out.fileno(), (errors or out).fileno()]
+        cwd: Path | None = None,
+    ) -> ForkedProcess:
+        """Run one of our programs, or ``python -c`` with code that uses them. ``stdout`` takes what it
+        prints, also on standard error if there is no ``stderr``."""
+        request = json.dumps([command, dict(env), str(cwd or Path.cwd())]).encode()
+        with self._lock, _adopt_orphans():
+            fds = [stdout.fileno(), (stderr or stdout).fileno()]
             if stdin is not None:
-                files.append(stdin)
-            socket.send_fds(self._control, [question], files)
-            answer = self._control.recv(100)
-        assert answer, "the process that members are forked from has ended"
-        return Forked(int(answer), command)
+                fds.append(stdin)
+            socket.send_fds(self._control, [request], fds)
+            response = self._control.recv(100)
+        assert response, "the process that members are forked from has ended"
+        return ForkedProcess(int(response), command)
 
     def close(self) -> None:
         self._control.close()
-        self._process.wait(SECONDS)
+        self._process.wait(TIMEOUT_SECONDS)
 
 
 @functools.cache
-def launcher() -> Launcher:
+def get_fork_server() -> ForkServer:
     """The one of this process, made when it is first asked for."""
-    made = Launcher()
-    atexit.register(made.close)
-    return made
+    server = ForkServer()
+    atexit.register(server.close)
+    return server
 
 
-class Ended(NamedTuple):
+class ProcessResult(NamedTuple):
     """A program that has come to its end."""
 
     code: int
-    out: str
-    errors: str
-    memory: int
+    stdout: str
+    stderr: str
+    peak_memory_mib: int
     """The most that it had, in MiB."""
 
 
-def run_tool(
-    command: Sequence[str], env: Mapping[str, str], *, folder: Path | None = None
-) -> Ended:
+def run_cli_tool(
+    command: Sequence[str], env: Mapping[str, str], *, cwd: Path | None = None
+) -> ProcessResult:
     """Run a command of kvorumctl or kvorumutl. Raises subprocess.TimeoutExpired."""
-    with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as errors:
-        tool = launcher().start(command, env, out, errors=errors, folder=folder)
+    with tempfile.TemporaryFile() as stdout, tempfile.TemporaryFile() as stderr:
+        tool = get_fork_server().spawn(command, env, stdout, stderr=stderr, cwd=cwd)
         try:
             code = tool.wait()
         finally:
             tool.kill()
-        said = []
-        for file in (out, errors):
+        outputs = []
+        for file in (stdout, stderr):
             file.seek(0)
-            said.append(file.read().decode("utf-8", "replace"))
-        return Ended(code, *said, tool.memory)
+            outputs.append(file.read().decode("utf-8", "replace"))
+        return ProcessResult(code, *outputs, tool.peak_memory_mib)
 
 
 @contextmanager
-def _adopting() -> Iterator[None]:
+def _adopt_orphans() -> Iterator[None]:
     """Meanwhile, grandchildren whose parents end become children of this process."""
     prctl = ctypes.CDLL(None).prctl
     prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
@@ -187,41 +190,41 @@ def _adopting() -> Iterator[None]:
         prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
 
-def _launch(control: socket.socket) -> None:
+def _serve_fork_requests(control: socket.socket) -> None:
     """In the launcher: import, then fork a member for each question."""
-    from kvorum.common.fast_imports import import_trees
+    from kvorum.common.fast_imports import preload_btrees
 
-    import_trees()
+    preload_btrees()
     import kvorum.commands.cli.run
     import kvorum.commands.up.main  # noqa: F401 - for the forks
 
-    _hash_quickly()
-    _try_one()
+    _use_min_bcrypt_cost()
+    _warm_up_member()
     assert threading.active_count() == 1, "a fork would lack the other threads"
     while True:
-        question, files, _, _ = socket.recv_fds(control, 1 << 20, 3)
-        if not question:  # the tests have ended, perhaps without stopping their members
+        request, fds, _, _ = socket.recv_fds(control, 1 << 20, 3)
+        if not request:  # the tests have ended, perhaps without stopping their members
             os.killpg(0, signal.SIGKILL)
-        command, env, folder = json.loads(question)
-        main = main_of(Path(command[0]).name)
-        told, tell = os.pipe()
-        middle = os.fork()
-        if not middle:
+        command, env, cwd = json.loads(request)
+        main = load_entry_point(Path(command[0]).name)
+        read_fd, write_fd = os.pipe()
+        intermediate_pid = os.fork()
+        if not intermediate_pid:
             pid = os.fork()
             if not pid:
                 control.close()
-                os.closerange(told, tell + 1)
-                os.chdir(folder)
-                _live(main, files, command, env)
-            os.write(tell, b"%d" % pid)
+                os.closerange(read_fd, write_fd + 1)
+                os.chdir(cwd)
+                _run_forked_child(main, fds, command, env)
+            os.write(write_fd, b"%d" % pid)
             os._exit(0)
-        os.waitpid(middle, 0)  # from here on the member is the tests' child
-        control.send(os.read(told, 100))
-        for file in (*files, told, tell):
-            os.close(file)
+        os.waitpid(intermediate_pid, 0)  # from here on the member is the tests' child
+        control.send(os.read(read_fd, 100))
+        for fd in (*fds, read_fd, write_fd):
+            os.close(fd)
 
 
-def _hash_quickly() -> None:
+def _use_min_bcrypt_cost() -> None:
     """Make the hashes of passwords as cheap as bcrypt has them, whatever ``--bcrypt-cost`` says.
     With the usual cost each login takes 60 ms of CPU time, about as much as the start of a
     member."""
@@ -231,17 +234,17 @@ def _hash_quickly() -> None:
     bcrypt.gensalt = lambda cost, prefix: gensalt(4, prefix)
 
 
-def _try_one() -> None:
+def _warm_up_member() -> None:
     """Run a member for a moment: what each would compute or import then is done. That is a quarter
     of the rest of a start."""
-    for name in _LATER:
+    for name in _LAZY_MODULES:
         import_module(name)
     from kvorum import embed
 
-    anywhere = "http://127.0.0.1:0"
+    any_port_url = "http://127.0.0.1:0"
     with (
-        tempfile.TemporaryDirectory() as folder,
-        embed.run(data_dir=folder, listen_client_urls=anywhere, log_level="error"),
+        tempfile.TemporaryDirectory() as directory,
+        embed.run(data_dir=directory, listen_client_urls=any_port_url, log_level="error"),
     ):
         pass
     gc.collect()
@@ -249,13 +252,13 @@ def _try_one() -> None:
 
 
 @functools.cache
-def main_of(program: str) -> Callable[[], int]:
+def load_entry_point(program: str) -> Callable[[], int]:
     """Where a program begins. What its commands import is imported here, once."""
     if program.startswith("python"):
-        return _run_code
+        return _exec_code_from_argv
     if program == "env":  # the fuzzer plants its faults in a new interpreter
         return lambda: os.execvp(program, sys.argv)
-    package = _TOOLS.get(program)
+    package = _TOOL_PACKAGES.get(program)
     if package is None:
         return import_module("kvorum.commands.cli.server").main  # type: ignore[no-any-return]
     for module in iter_modules(import_module(package).__path__, f"{package}."):
@@ -268,7 +271,7 @@ def _fork_sidecar() -> None:
     member asks for it. Its imports would cost four times as much as the start of a forked member.
     Later sidecars, and those of members that are not forked, start as usual."""
     from kvorum.common import helpers
-    from kvorum.member.server.sidecar.process import MODULE
+    from kvorum.member.server.sidecar.process import SIDECAR_MODULE
     from kvorum.sidecar.__main__ import main
 
     parent_end, child_end = socket.socketpair()
@@ -276,29 +279,29 @@ def _fork_sidecar() -> None:
         parent_end.close()
         os.setsid()
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
-        environ, files, _, _ = socket.recv_fds(child_end, 1 << 20, 1)
-        if files:
+        environ, fds, _, _ = socket.recv_fds(child_end, 1 << 20, 1)
+        if fds:
             os.environ.clear()
             os.environ.update(json.loads(environ))  # `kvorum up` adds the archive's credentials
-            main(str(files[0]))
+            main(str(fds[0]))
         os._exit(0)
     child_end.close()
-    real_start = helpers.start
+    real_start = helpers.start_worker_process
 
-    def start(module: str, *arguments: str, **options: Any) -> Any:
-        if module != MODULE:
+    def start_subprocess(module: str, *arguments: str, **options: Any) -> Any:
+        if module != SIDECAR_MODULE:
             return real_start(module, *arguments, **options)
-        helpers.start = real_start
+        helpers.start_worker_process = real_start
         with parent_end:
             socket.send_fds(
                 parent_end, [json.dumps(dict(os.environ)).encode()], options["pass_fds"]
             )
-        return Forked(pid, [module])
+        return ForkedProcess(pid, [module])
 
-    helpers.start = start
+    helpers.start_worker_process = start_subprocess
 
 
-def _run_code() -> int:
+def _exec_code_from_argv() -> int:
     _, option, code, *arguments = sys.argv
     assert option == "-c"
     sys.argv = [option, *arguments]
@@ -306,23 +309,23 @@ def _run_code() -> int:
     return 0
 
 
-def _live(
-    main: Callable[[], int], files: list[int], command: list[str], env: dict[str, str]
+def _run_forked_child(
+    main: Callable[[], int], fds: list[int], command: list[str], env: dict[str, str]
 ) -> NoReturn:
     """In the fork: be the program, and never come back to the launcher's code."""
     code = 1
     try:
-        for number, file in zip((1, 2, 0), files, strict=False):
-            os.dup2(file, number)
-            os.close(file)
+        for target_fd, fd in zip((1, 2, 0), fds, strict=False):
+            os.dup2(fd, target_fd)
+            os.close(fd)
         os.environ.clear()
         os.environ.update(env)
         sys.argv = command
         if Path(command[0]).name == "kvorum":
             _fork_sidecar()
         code = main()
-    except SystemExit as end:
-        code = end.code if isinstance(end.code, int) else 1
+    except SystemExit as error:
+        code = error.code if isinstance(error.code, int) else 1
     except BaseException:
         traceback.print_exc()
     finally:
@@ -333,4 +336,4 @@ def _live(
 
 if __name__ == "__main__":
     os.set_blocking(int(sys.argv[1]), True)  # gevent creates non-blocking sockets
-    _launch(socket.socket(fileno=int(sys.argv[1])))
+    _serve_fork_requests(socket.socket(fileno=int(sys.argv[1])))

@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 from typing import Final
 
-GEVENT: Final = (
+GEVENT_ACTIVE: Final = (
     "gevent.monkey" in sys.modules and sys.modules["gevent.monkey"].is_anything_patched()
 )
-PATCH: Final = "from gevent import monkey; monkey.patch_all()\n"
+GEVENT_PATCH_LINE: Final = "from gevent import monkey; monkey.patch_all()\n"
 """The first line of a program that uses gevent."""

@@ -8,29 +8,29 @@ from pathlib import Path
 from tests.harness.project import ROOT
 
 
-def hot_modules() -> list[Path]:
+def list_compiled_modules() -> list[Path]:
     """Their sources, below the root."""
-    hot = ast.literal_eval(_listed((ROOT / "server" / "setup.py").read_text()).value)
+    modules = ast.literal_eval(_find_module_list((ROOT / "server" / "setup.py").read_text()).value)
     return [
-        Path("src/kvorum", folder, f"{name}.py")
-        for folder, names in hot.items()
+        Path("src/kvorum", directory, f"{name}.py")
+        for directory, names in modules.items()
         for name in names.split()
     ]
 
 
-def with_hot(setup: str, hot: dict[str, str]) -> str:
+def replace_compiled_module_list(setup_source: str, modules: dict[str, str]) -> str:
     """The text of setup.py, with another list."""
-    listed = _listed(setup)
-    lines = setup.splitlines(keepends=True)
-    lines[listed.lineno - 1 : listed.end_lineno] = [f"HOT = {hot}\n"]
+    assignment = _find_module_list(setup_source)
+    lines = setup_source.splitlines(keepends=True)
+    lines[assignment.lineno - 1 : assignment.end_lineno] = [f"HOT = {modules}\n"]
     return "".join(lines)
 
 
-def _listed(setup: str) -> ast.Assign:
+def _find_module_list(setup_source: str) -> ast.Assign:
     """Where the list is in the text of setup.py."""
-    (listed,) = (
+    (assignment,) = (
         node
-        for node in ast.parse(setup).body
+        for node in ast.parse(setup_source).body
         if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "HOT"
     )
-    return listed
+    return assignment

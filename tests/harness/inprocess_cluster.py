@@ -12,20 +12,20 @@ from kvorum.common.config import ServerConfig, make_config, parse_urls
 from kvorum.common.errors import EtcdError
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import mvccpb
-from kvorum.common.telemetry import Telemetry
+from kvorum.common.telemetry import MemberMetrics
 from kvorum.common.types import ANONYMOUS, MemberID
 from kvorum.member.bootstrap.start import bootstrap
 from kvorum.member.membership import ClusterMember
-from kvorum.member.peer.interface import Host
+from kvorum.member.peer.interface import TransportHost
 from kvorum.member.raft.types import ConfChange
 from kvorum.member.server.server import Server
-from tests.harness.wire import Wire, WireTransport
-from tests.harness.wire_http import WireHttp
+from tests.harness.wire import FakeNetwork, FakePeerTransport
+from tests.harness.wire_http import FakePeerHttpClient
 
-STORY_SECONDS = 300.0
+TEST_TIMEOUT_SECONDS = 300.0
 
 
-class Refused(Exception):
+class RequestFailedError(Exception):
     """What a caller was told instead of an answer."""
 
     def __init__(self, code: int, message: str) -> None:
@@ -33,7 +33,7 @@ class Refused(Exception):
         self.code = code
 
 
-class Answer:
+class ResponseWaiter:
     """A caller that can be awaited."""
 
     principal = ANONYMOUS
@@ -47,25 +47,25 @@ class Answer:
 
     def fail(self, code: int, message: str) -> None:
         if not self.future.done():
-            self.future.set_exception(Refused(code, message))
+            self.future.set_exception(RequestFailedError(code, message))
 
 
-class Nobody:
+class UnreachableHttpClient:
     """An HTTP client to whom nobody answers."""
 
     async def request(self, *_: object, **__: object) -> Any:
         raise ConnectionRefusedError
 
 
-class Node:
+class InProcessNode:
     """One member: its settings stay over restarts."""
 
-    def __init__(self, config: ServerConfig, wire: Wire) -> None:
+    def __init__(self, config: ServerConfig, network: FakeNetwork) -> None:
         self.config = config
         self.name = config.name
-        self._wire = wire
+        self._network = network
         self._server: Server | None = None
-        self.http: Any = Nobody()
+        self.http: Any = UnreachableHttpClient()
 
     @property
     def server(self) -> Server:
@@ -80,15 +80,15 @@ class Node:
     def running(self) -> bool:
         return self._server is not None
 
-    async def start(self) -> Node:
+    async def start(self) -> InProcessNode:
         loop = asyncio.get_running_loop()
-        booted = await bootstrap(self.config, loop, self.http)
+        boot_state = await bootstrap(self.config, loop, self.http)
 
-        def connect(host: Host) -> WireTransport:
-            return WireTransport(self._wire, booted.cluster.local, host)
+        def make_transport(host: TransportHost) -> FakePeerTransport:
+            return FakePeerTransport(self._network, boot_state.cluster.local, host)
 
         self._server = Server(
-            self.config, Telemetry(), booted, make_transport=connect, http=self.http
+            self.config, MemberMetrics(), boot_state, make_transport=make_transport, http=self.http
         )
         self._server.start()
         return self
@@ -100,7 +100,7 @@ class Node:
     async def kill(self) -> None:
         """End it with nothing put away: what is not on disk is lost."""
         server, self._server = self.server, None
-        server.reactions.failed(RuntimeError("killed by the test"))
+        server.events.on_fatal_error(RuntimeError("killed by the test"))
         await server.stop()
 
     # Requests
@@ -110,75 +110,75 @@ class Node:
         await self.propose("put", request)
 
     async def propose(self, kind: str, request: Any) -> bytes:
-        answer = Answer()
-        self.server.consensus.proposer.propose(kind, request, answer)
-        return await answer.future
+        waiter = ResponseWaiter()
+        self.server.consensus.proposer.propose(kind, request, waiter)
+        return await waiter.future
 
-    async def change(self, change: ConfChange) -> None:
-        answer = Answer()
-        self.server.consensus.raft.propose_conf_change(change, answer)
-        await answer.future
+    async def propose_conf_change(self, change: ConfChange) -> None:
+        waiter = ResponseWaiter()
+        self.server.consensus.raft.propose_conf_change(change, waiter)
+        await waiter.future
 
     async def get(self, key: str) -> str | None:
         """A linearizable read."""
-        answer = Answer()
-        self.server.consensus.reads.read(lambda _request, caller: caller.reply(b""), None, answer)
-        await answer.future
-        return self.peek(key)
+        waiter = ResponseWaiter()
+        self.server.consensus.reads.read(lambda _request, caller: caller.reply(b""), None, waiter)
+        await waiter.future
+        return self.get_local(key)
 
-    def peek(self, key: str) -> str | None:
+    def get_local(self, key: str) -> str | None:
         """What this member has."""
         record = self.server.state.store.get(key.encode())
         return None if record is None else mvccpb.KeyValue.FromString(record).value.decode()
 
-    async def hash(self, revision: int) -> int:
+    async def hash_kv(self, revision: int) -> int:
         """Of all up to a revision."""
         return (await self.server.state.store.hash_kv(revision))[0].hash
 
 
-class TestCluster:
+class InProcessCluster:
     __test__ = False
 
-    def __init__(self, folder: Path, names: str, settings: dict[str, Any]) -> None:
-        self.wire = Wire()
-        self._folder = folder
+    def __init__(self, directory: Path, names: str, settings: dict[str, Any]) -> None:
+        self.network = FakeNetwork()
+        self._directory = directory
         self._settings = settings
-        self.peers = {name: f"http://127.0.0.1:{1 + i}" for i, name in enumerate(names)}
-        self.nodes = {name: self._node(name, list(names)) for name in names}
+        self.peer_urls = {name: f"http://127.0.0.1:{1 + i}" for i, name in enumerate(names)}
+        self.nodes = {name: self._make_node(name, list(names)) for name in names}
 
-    def _node(self, name: str, members: list[str], **settings: Any) -> Node:
-        peer, client = self.peers[name], parse_urls("http://127.0.0.1:9")
+    def _make_node(self, name: str, members: list[str], **settings: Any) -> InProcessNode:
+        peer, client = self.peer_urls[name], parse_urls("http://127.0.0.1:9")
         defaults: dict[str, Any] = {
             "name": name,
-            "data_dir": str(self._folder / name),
+            "data_dir": str(self._directory / name),
             "listen_client_urls": client,
             "advertise_client_urls": client,
             "listen_peer_urls": parse_urls(peer),
             "initial_advertise_peer_urls": parse_urls(peer),
-            "initial_cluster": ",".join(f"{n}={self.peers[n]}" for n in members),
+            "initial_cluster": ",".join(f"{n}={self.peer_urls[n]}" for n in members),
             "unsafe_no_fsync": True,
             "heartbeat_interval": 20,
             "election_timeout": 200,
         }
-        node = Node(make_config(**(defaults | self._settings | settings)), self.wire)
-        node.http = WireHttp(self, name)
+        node = InProcessNode(make_config(**(defaults | self._settings | settings)), self.network)
+        node.http = FakePeerHttpClient(self, name)
         return node
 
-    async def join(self, name: str) -> Node:
-        """Start a member that was added to the running cluster under the URL `peer_of` gives."""
-        names = [node.name for node in self.running]
-        self.nodes[name] = self._node(name, [*names, name], initial_cluster_state="existing")
+    async def join(self, name: str) -> InProcessNode:
+        """Start a member that was added to the running cluster under the URL `get_peer_url` gives."""
+        names = [node.name for node in self.running_nodes]
+        self.nodes[name] = self._make_node(name, [*names, name], initial_cluster_state="existing")
         return await self.nodes[name].start()
 
-    def peer_of(self, name: str) -> str:
+    def get_peer_url(self, name: str) -> str:
         """The peer URL of a member that is there, or is to come."""
-        return self.peers.setdefault(name, f"http://127.0.0.1:{1 + len(self.peers)}")
+        return self.peer_urls.setdefault(name, f"http://127.0.0.1:{1 + len(self.peer_urls)}")
 
-    def __getitem__(self, name: str) -> Node:
+    def __getitem__(self, name: str) -> InProcessNode:
         return self.nodes[name]
 
     @property
-    def running(self) -> list[Node]:
+    def running_nodes(self) -> list[InProcessNode]:
         return [node for node in self.nodes.values() if node.running]
 
     async def start(self) -> None:
@@ -186,26 +186,30 @@ class TestCluster:
             await node.start()
 
     async def stop(self) -> None:
-        await self.wire.close()
-        for node in self.running:
+        await self.network.close()
+        for node in self.running_nodes:
             server = node.server
             if not server.failure.done():
-                server.reactions.failed(RuntimeError("the test is over"))
+                server.events.on_fatal_error(RuntimeError("the test is over"))
             await node.stop()
 
     # Waiting
 
-    async def until(self, what: str, true: Callable[[], bool], seconds: float = 20.0) -> None:
+    async def wait_until(
+        self, description: str, condition: Callable[[], bool], timeout: float = 20.0
+    ) -> None:
         """Return when something has come true, looking at it now and then."""
         loop = asyncio.get_running_loop()
-        end = loop.time() + seconds
-        while not true():
-            assert loop.time() < end, f"not within {seconds} s: {what}\n{self.describe()}"
+        deadline = loop.time() + timeout
+        while not condition():
+            assert loop.time() < deadline, (
+                f"not within {timeout} s: {description}\n{self.describe()}"
+            )
             await asyncio.sleep(0.005)
 
     def describe(self) -> str:
         lines = []
-        for node in self.running:
+        for node in self.running_nodes:
             raft = node.server.consensus.raft
             failure = node.server.failure.result() if node.server.failure.done() else ""
             lines.append(
@@ -214,35 +218,39 @@ class TestCluster:
             )
         return "\n".join(lines)
 
-    async def leader(self, *among: Node) -> Node:
+    async def wait_for_leader(self, *among: InProcessNode) -> InProcessNode:
         """The leader that all of these (else: all that run) agree on."""
-        nodes = among or tuple(self.running)
-        found: list[Node] = []
+        nodes = among or tuple(self.running_nodes)
+        agreed_leaders: list[InProcessNode] = []
 
-        def agreed() -> bool:
+        def has_agreed_leader() -> bool:
             leaders = {node.server.consensus.raft.leader for node in nodes}
-            found[:] = [n for n in nodes if leaders == {n.id} and n.server.consensus.raft.is_leader]
-            return bool(found)
+            agreed_leaders[:] = [
+                n for n in nodes if leaders == {n.id} and n.server.consensus.raft.is_leader
+            ]
+            return bool(agreed_leaders)
 
-        await self.until("a leader", agreed)
-        return found[0]
+        await self.wait_until("a leader", has_agreed_leader)
+        return agreed_leaders[0]
 
-    def followers(self, leader: Node) -> list[Node]:
-        return [node for node in self.running if node is not leader]
+    def get_followers(self, leader: InProcessNode) -> list[InProcessNode]:
+        return [node for node in self.running_nodes if node is not leader]
 
-    async def rest(self) -> None:
+    async def wait_for_bootstrap(self) -> None:
         """All know what a new cluster writes by itself: its members' names, and its version."""
-        known = [node.server.state.cluster for node in self.running]
-        await self.until(
+        views = [node.server.state.cluster for node in self.running_nodes]
+        await self.wait_until(
             "names and a version",
-            lambda: all(each.version and all(m.name for m in each.sorted()) for each in known),
+            lambda: all(
+                view.version and all(m.name for m in view.sorted_members()) for view in views
+            ),
         )
-        await self.agree()
+        await self.wait_for_same_state()
 
-    async def agree(self, *among: Node) -> None:
+    async def wait_for_same_state(self, *among: InProcessNode) -> None:
         """All members have the same state."""
-        nodes = among or tuple(self.running)
-        await self.until(
+        nodes = among or tuple(self.running_nodes)
+        await self.wait_until(
             "all have applied the same",
             lambda: (
                 len({n.server.consensus.applier.index for n in nodes}) == 1
@@ -250,16 +258,16 @@ class TestCluster:
             ),
         )
         revision = nodes[0].server.state.store.rev  # after a restart there may be more to come
-        hashes = {await node.hash(revision) for node in nodes}
+        hashes = {await node.hash_kv(revision) for node in nodes}
         assert len(hashes) == 1, hashes
 
 
 @asynccontextmanager
-async def cluster_of(
-    folder: Path, names: str = "abc", **settings: Any
-) -> AsyncIterator[TestCluster]:
+async def run_inprocess_cluster(
+    directory: Path, names: str = "abc", **settings: Any
+) -> AsyncIterator[InProcessCluster]:
     """A cluster that runs, though it need not have a leader yet."""
-    cluster = TestCluster(folder, names, settings)
+    cluster = InProcessCluster(directory, names, settings)
     try:
         await cluster.start()
         yield cluster
@@ -267,8 +275,16 @@ async def cluster_of(
         await cluster.stop()
 
 
-def refusal(error: type[EtcdError]) -> str:
+def get_error_message(error: type[EtcdError]) -> str:
     return error.message
 
 
-__all__ = ["Answer", "ClusterMember", "Node", "Refused", "TestCluster", "cluster_of", "refusal"]
+__all__ = [
+    "ClusterMember",
+    "InProcessCluster",
+    "InProcessNode",
+    "RequestFailedError",
+    "ResponseWaiter",
+    "get_error_message",
+    "run_inprocess_cluster",
+]

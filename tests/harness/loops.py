@@ -9,32 +9,34 @@ from typing import Any, ParamSpec, TypeVar
 
 import uvloop
 
-SECONDS = 300.0
+TEST_TIMEOUT_SECONDS = 300.0
 """Even a machine with much else to do needs no more."""
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-Loop = Callable[[], asyncio.AbstractEventLoop]
+EventLoopFactory = Callable[[], asyncio.AbstractEventLoop]
 
 
-def run(work: Coroutine[Any, Any, T], *, loop: Loop = uvloop.new_event_loop) -> T:
+def run_async(
+    coroutine: Coroutine[Any, Any, T], *, loop: EventLoopFactory = uvloop.new_event_loop
+) -> T:
     """The result of a coroutine. Raises TimeoutError if it hangs."""
     with asyncio.Runner(loop_factory=loop) as runner:
-        return runner.run(asyncio.wait_for(work, SECONDS))
+        return runner.run(asyncio.wait_for(coroutine, TEST_TIMEOUT_SECONDS))
 
 
-def story(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+def async_test(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     """Have pytest call an asynchronous test."""
 
     @functools.wraps(test)
-    def told(*args: P.args, **kwargs: P.kwargs) -> None:
-        run(test(*args, **kwargs))
+    def wrapper(*args: P.args, **kwargs: P.kwargs) -> None:
+        run_async(test(*args, **kwargs))
 
-    return told
+    return wrapper
 
 
-async def until(true: Callable[[], object]) -> None:
+async def poll_until(condition: Callable[[], object]) -> None:
     """Wait for a state of which nobody is told, such as a counter's. The test's time bounds it."""
-    while not true():  # noqa: ASYNC110
+    while not condition():  # noqa: ASYNC110
         await asyncio.sleep(0.002)

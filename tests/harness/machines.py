@@ -8,112 +8,114 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from kvorum.client import Client
-from kvorum.commands.up.home import Home
-from tests.harness.forked import Forked, launcher, run_tool
-from tests.harness.member import OURS, ended
-from tests.harness.ports import two_free_ports
+from kvorum.commands.up.home import MemberDir
+from tests.harness.forked import ForkedProcess, get_fork_server, run_cli_tool
+from tests.harness.member import KVORUM_BINARY, wait_for_exit_code
+from tests.harness.ports import find_free_port_pair
 from tests.harness.wait import wait_for
 
-SECONDS = 60.0
-_KEPT = ("PATH", "PYTHONPATH", "KVORUM_PLAIN")
-ENVIRONMENT = {name: os.environ[name] for name in _KEPT if name in os.environ}
+TIMEOUT_SECONDS = 60.0
+_INHERITED_ENV_VARS = ("PATH", "PYTHONPATH", "KVORUM_PLAIN")
+BASE_ENV = {name: os.environ[name] for name in _INHERITED_ENV_VARS if name in os.environ}
 
 
-class Machine:
-    """One with an address, and a folder for a member. ``said`` is all that its terminal shows."""
+class SimulatedHost:
+    """One with an address, and a folder for a member. ``output`` is all that its terminal shows."""
 
-    def __init__(self, folder: Path, name: str, program: Sequence[str] = (str(OURS),)) -> None:
-        folder.mkdir()
+    def __init__(
+        self, directory: Path, name: str, program: Sequence[str] = (str(KVORUM_BINARY),)
+    ) -> None:
+        directory.mkdir()
         self._program = program
         self.name = name
-        self.home = Home(str(folder / "kvorum"))
-        self.address = f"127.0.0.1:{two_free_ports()}"
-        self.process: Forked | None = None
-        self._terminal = folder / "terminal"
-        self._terminal.touch()
+        self.member_dir = MemberDir(str(directory / "kvorum"))
+        self.address = f"127.0.0.1:{find_free_port_pair()}"
+        self.process: ForkedProcess | None = None
+        self._output_path = directory / "terminal"
+        self._output_path.touch()
 
     @property
     def flags(self) -> list[str]:
-        return ["--listen", self.address, "--data-dir", self.home.folder, "--name", self.name]
+        return ["--listen", self.address, "--data-dir", self.member_dir.path, "--name", self.name]
 
     @property
-    def said(self) -> str:
-        return self._terminal.read_text()
+    def output(self) -> str:
+        return self._output_path.read_text()
 
-    def begin(self, *flags: str) -> None:
+    def spawn_kvorum_up(self, *flags: str) -> None:
         """Say ``kvorum up``, and do not wait for what comes of it."""
-        self.start("up", *self.flags, *flags)
+        self.spawn_kvorum("up", *self.flags, *flags)
 
-    def start(self, *words: str) -> None:
+    def spawn_kvorum(self, *args: str) -> None:
         """Say ``kvorum`` with these words."""
         assert self.process is None or self.process.poll() is not None, f"{self.name} runs"
-        self._terminal.write_text("")
-        with self._terminal.open("ab") as terminal:
-            self.process = launcher().start([*self._program, *words], ENVIRONMENT, terminal)
+        self._output_path.write_text("")
+        with self._output_path.open("ab") as output:
+            self.process = get_fork_server().spawn([*self._program, *args], BASE_ENV, output)
 
     def up(self, *flags: str) -> str:
         """Say ``kvorum up``, and wait until the member is ready. Returns its token for others."""
-        self.begin(*flags)
-        last = self.line_with("--join")
-        return last.rpartition(" ")[2]
+        self.spawn_kvorum_up(*flags)
+        join_line = self.wait_for_line("--join")
+        return join_line.rpartition(" ")[2]
 
-    def line_with(self, text: str) -> str:
+    def wait_for_line(self, text: str) -> str:
         """The line of the terminal that has a text, once it is there."""
 
-        def found() -> str | None:
+        def find_line() -> str | None:
             assert self.process is not None
-            has_ended = self.process.poll() is not None
-            lines = [line for line in self.said.split("\n")[:-1] if text in line]
-            assert lines or not has_ended, f"{self.name} has ended:\n{self.said}"
+            has_exited = self.process.poll() is not None
+            lines = [line for line in self.output.split("\n")[:-1] if text in line]
+            assert lines or not has_exited, f"{self.name} has ended:\n{self.output}"
             return lines[0] if lines else None
 
-        return wait_for(found, f"{text!r} from {self.name}", timeout=SECONDS)
+        return wait_for(find_line, f"{text!r} from {self.name}", timeout=TIMEOUT_SECONDS)
 
-    def fails(self, *flags: str) -> str:
+    def expect_up_failure(self, *flags: str) -> str:
         """Say ``kvorum up``, which has to fail. Returns what it says."""
-        self.begin(*flags)
+        self.spawn_kvorum_up(*flags)
         assert self.process is not None
-        assert ended(self.process, SECONDS) == 1, self.said
-        return self.said
+        assert wait_for_exit_code(self.process, TIMEOUT_SECONDS) == 1, self.output
+        return self.output
 
-    def ctl(self, *words: str, code: int = 0) -> str:
+    def run_ctl(self, *args: str, code: int = 0) -> str:
         """What ``kvorumctl`` prints here, without a flag that says whom to ask."""
-        done = run_tool(["kvorumctl", *words], ENVIRONMENT | {"KVORUM_DIR": self.home.folder})
-        assert done.code == code, done.errors
-        return done.out if code == 0 else done.errors
+        result = run_cli_tool(["kvorumctl", *args], BASE_ENV | {"KVORUM_DIR": self.member_dir.path})
+        assert result.code == code, result.stderr
+        return result.stdout if code == 0 else result.stderr
 
-    def doctor(self) -> str:
+    def run_doctor(self) -> str:
         """What ``kvorumctl doctor`` prints here, whatever its exit code."""
-        environment = ENVIRONMENT | {"KVORUM_DIR": self.home.folder}
-        done = run_tool(["kvorumctl", "doctor"], environment)
-        return done.out + done.errors
+        environment = BASE_ENV | {"KVORUM_DIR": self.member_dir.path}
+        result = run_cli_tool(["kvorumctl", "doctor"], environment)
+        return result.stdout + result.stderr
 
-    def client(self) -> Client:
+    def make_client(self) -> Client:
         """As the machine's own user."""
-        access = self.home.access()
+        access = self.member_dir.load_access()
         assert access is not None
-        return access.client()
+        return access.create_client()
 
-    def stop(self, number: int = signal.SIGTERM) -> None:
+    def stop(self, signum: int = signal.SIGTERM) -> None:
         assert self.process is not None
-        self.process.send_signal(number)
-        ended(self.process, SECONDS)
+        self.process.send_signal(signum)
+        wait_for_exit_code(self.process, TIMEOUT_SECONDS)
 
 
-class Machines:
+class SimulatedHostFactory:
     """All of a test: they end with it."""
 
-    def __init__(self, folder: Path, program: Sequence[str] = (str(OURS),)) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, program: Sequence[str] = (str(KVORUM_BINARY),)) -> None:
+        self._directory = directory
         self._program = program
-        self._made: list[Machine] = []
+        self._hosts: list[SimulatedHost] = []
 
-    def __call__(self, name: str) -> Machine:
-        made = Machine(self._folder / f"{len(self._made)}-{name}", name, self._program)
-        self._made.append(made)
-        return made
+    def __call__(self, name: str) -> SimulatedHost:
+        host = SimulatedHost(self._directory / f"{len(self._hosts)}-{name}", name, self._program)
+        self._hosts.append(host)
+        return host
 
     def close(self) -> None:
-        for machine in self._made:
-            if machine.process is not None:
-                machine.stop(signal.SIGKILL)
+        for host in self._hosts:
+            if host.process is not None:
+                host.stop(signal.SIGKILL)

@@ -13,60 +13,60 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from tests.harness.forked import Forked, launcher, wait_for_exit
+from tests.harness.forked import ForkedProcess, get_fork_server, wait_for_exit
 from tests.harness.ports import free_port
 from tests.harness.wait import wait_for
 
 if TYPE_CHECKING:
-    from tests.harness.certificates import Pair
+    from tests.harness.certificates import CertKeyPair
 
-READY_SECONDS = 60.0
-STOP_SECONDS = 30.0
+READY_TIMEOUT_SECONDS = 60.0
+STOP_TIMEOUT_SECONDS = 30.0
 # An etcd that begins again alone waits out an election time-out first: with its own, over a second.
-QUICK = ["--heartbeat-interval=10", "--election-timeout=100"]
+FAST_ELECTION_FLAGS = ["--heartbeat-interval=10", "--election-timeout=100"]
 
-OURS = Path(sys.executable).parent / "kvorum"
-_WANTS_A_START = ("LD_", "PYTHON", "KVORUM_")
+KVORUM_BINARY = Path(sys.executable).parent / "kvorum"
+_NO_FORK_ENV_PREFIXES = ("LD_", "PYTHON", "KVORUM_")
 """Variables that say how a program is loaded begin so: a fork would not heed them."""
 
 
-def ended(process: subprocess.Popen[bytes] | Forked, timeout: float) -> int:
+def wait_for_exit_code(process: subprocess.Popen[bytes] | ForkedProcess, timeout: float) -> int:
     """The exit code; TimeoutExpired. Popen's own way looks every 50 ms."""
     wait_for_exit(process, timeout)
     return process.wait(0)
 
 
-class MemberExited(AssertionError):
+class MemberExitedError(AssertionError):
     """The server ended when it should have served."""
 
 
-class Member:
+class MemberProcess:
     """A server on a folder of its own, which it keeps over restarts, as it keeps its ports."""
 
     def __init__(
         self,
         binary: Path,
-        folder: Path,
+        directory: Path,
         *,
         flags: Sequence[str] = (),
         env: Mapping[str, str] | None = None,
         name: str = "m",
     ) -> None:
         self.binary = binary
-        self.folder = folder
+        self.directory = directory
         self.name = name
         self.flags = list(flags)
         self.env = dict(env or {})
-        self.data_dir = folder / "data"
-        self.log_path = folder / "server.log"
+        self.data_dir = directory / "data"
+        self.log_path = directory / "server.log"
         self.client_port = free_port()
         self.peer_port = free_port()
-        self.initial: str | None = ""
+        self.initial_cluster: str | None = ""
         """``--initial-cluster``. Empty for a single member, and None to omit the flag."""
         self.peer_scheme = "http"
         self.paused = False
-        self.process: subprocess.Popen[bytes] | Forked | None = None
-        folder.mkdir(parents=True, exist_ok=True)
+        self.process: subprocess.Popen[bytes] | ForkedProcess | None = None
+        directory.mkdir(parents=True, exist_ok=True)
 
     @property
     def endpoint(self) -> str:
@@ -84,9 +84,9 @@ class Member:
     def serving(self) -> bool:
         return self.running and not self.paused
 
-    def command(self) -> list[str]:
+    def build_command(self) -> list[str]:
         client, peer = f"http://{self.endpoint}", self.peer_url
-        initial = self.initial or f"{self.name}={peer}"
+        initial = self.initial_cluster or f"{self.name}={peer}"
         return [
             str(self.binary),
             f"--name={self.name}",
@@ -95,11 +95,11 @@ class Member:
             f"--advertise-client-urls={client}",
             f"--listen-peer-urls={peer}",
             f"--initial-advertise-peer-urls={peer}",
-            *([] if self.initial is None else [f"--initial-cluster={initial}"]),
+            *([] if self.initial_cluster is None else [f"--initial-cluster={initial}"]),
             *self.flags,
         ]
 
-    def also_at(self, url: str, pair: Pair, ca: str) -> Member:
+    def add_tls_listener(self, url: str, pair: CertKeyPair, ca: str) -> MemberProcess:
         """Also serve clients over TLS at ``url``, if they have a certificate from this CA."""
         self.flags += [
             f"--listen-client-urls=http://{self.endpoint},{url}",
@@ -119,42 +119,42 @@ class Member:
         assert not self.running, f"{self.name} runs already"
         self.paused = False
         names = ("PATH", "PYTHONPATH", "KVORUM_PLAIN")
-        kept = {name: os.environ[name] for name in names if name in os.environ}
-        own = self.env | dict(extra_env or {})
-        env = {"PATH": os.defpath} | kept | own
-        command = self.command()
+        inherited = {name: os.environ[name] for name in names if name in os.environ}
+        overrides = self.env | dict(extra_env or {})
+        env = {"PATH": os.defpath} | inherited | overrides
+        command = self.build_command()
         # One that is begun by another program, such as `ip netns exec`, is not ours to fork.
-        forks = Path(command[0]) == OURS
+        can_fork = Path(command[0]) == KVORUM_BINARY
         with self.log_path.open("ab") as log:
-            if forks and not any(name.startswith(_WANTS_A_START) for name in own):
-                self.process = launcher().start(command, env, log)
+            if can_fork and not any(name.startswith(_NO_FORK_ENV_PREFIXES) for name in overrides):
+                self.process = get_fork_server().spawn(command, env, log)
                 return
             self.process = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=env
             )
 
-    def start(self, *, timeout: float = READY_SECONDS) -> Member:
+    def start(self, *, timeout: float = READY_TIMEOUT_SECONDS) -> MemberProcess:
         """Start, and return once the member is healthy."""
         self.spawn()
         self.wait_ready(timeout=timeout)
         return self
 
-    def wait_ready(self, *, timeout: float = READY_SECONDS) -> None:
-        wait_for(self._healthy, f"health of {self.name}", timeout=timeout)
+    def wait_ready(self, *, timeout: float = READY_TIMEOUT_SECONDS) -> None:
+        wait_for(self._is_healthy, f"health of {self.name}", timeout=timeout)
 
-    def _healthy(self) -> bool:
+    def _is_healthy(self) -> bool:
         if not self.running:
-            raise MemberExited(f"{self.name} ended with {self.exit_code}:\n{self.log_tail()}")
-        status, body = self.http("/health", timeout=2.0)
+            raise MemberExitedError(f"{self.name} ended with {self.exit_code}:\n{self.log_tail()}")
+        status, body = self.http_get("/health", timeout=2.0)
         return status == 200 and json.loads(body).get("health") == "true"
 
-    def http(self, path: str, *, timeout: float = 10.0) -> tuple[int, bytes]:
+    def http_get(self, path: str, *, timeout: float = 10.0) -> tuple[int, bytes]:
         """GET over HTTP/1.1; status 0 when nobody answers."""
         connection = http.client.HTTPConnection("127.0.0.1", self.client_port, timeout=timeout)
         try:
             connection.request("GET", path)
-            reply = connection.getresponse()
-            return reply.status, reply.read()
+            response = connection.getresponse()
+            return response.status, response.read()
         except (OSError, http.client.HTTPException):
             return 0, b""
         finally:
@@ -164,10 +164,10 @@ class Member:
     def exit_code(self) -> int | None:
         return None if self.process is None else self.process.poll()
 
-    def wait_exit(self, *, timeout: float = STOP_SECONDS) -> int:
+    def wait_exit(self, *, timeout: float = STOP_TIMEOUT_SECONDS) -> int:
         """The exit code (negative: ended by that signal)."""
         assert self.process is not None
-        return ended(self.process, timeout)
+        return wait_for_exit_code(self.process, timeout)
 
     def pause(self) -> None:
         """Return once all threads have stopped. Each first completes its call to the disk."""
@@ -184,21 +184,21 @@ class Member:
 
     def stop(self) -> int:
         """SIGTERM, and wait for the end."""
-        return self._end(signal.SIGTERM)
+        return self._signal_and_wait(signal.SIGTERM)
 
     def kill(self) -> int:
         """SIGKILL, and wait for the end."""
-        return self._end(signal.SIGKILL)
+        return self._signal_and_wait(signal.SIGKILL)
 
-    def _end(self, number: signal.Signals) -> int:
+    def _signal_and_wait(self, signum: signal.Signals) -> int:
         assert self.process is not None
         if self.process.poll() is None:
-            self.process.send_signal(number)
+            self.process.send_signal(signum)
         try:
-            return ended(self.process, STOP_SECONDS)
+            return wait_for_exit_code(self.process, STOP_TIMEOUT_SECONDS)
         except subprocess.TimeoutExpired:
             self.process.kill()
-            self.process.wait(STOP_SECONDS)
+            self.process.wait(STOP_TIMEOUT_SECONDS)
             raise
 
     def log_text(self) -> str:
@@ -209,15 +209,15 @@ class Member:
 
     def log_entries(self) -> list[dict[str, Any]]:
         """The JSON lines of the log; what is no JSON object is left out."""
-        parsed = []
+        entries = []
         for line in self.log_text().splitlines():
             try:
                 entry = json.loads(line)
             except ValueError:
                 continue
             if isinstance(entry, dict):
-                parsed.append(entry)
-        return parsed
+                entries.append(entry)
+        return entries
 
     def clear_log(self) -> None:
         """Forget the log so far (of an ended process), to look at the next run alone."""
@@ -233,18 +233,18 @@ class Member:
     def wal_files(self) -> list[Path]:
         return sorted(self.wal_dir().glob("*.wal"))
 
-    def database(self) -> Path:
+    def database_path(self) -> Path:
         """The storage engine's file: etcd's ``db``, Kvorum's ``kvorum.mdb``."""
-        ours = self.snap_dir() / "kvorum.mdb"
-        return ours if ours.exists() else self.snap_dir() / "db"
+        lmdb_path = self.snap_dir() / "kvorum.mdb"
+        return lmdb_path if lmdb_path.exists() else self.snap_dir() / "db"
 
 
 class MemberFactory:
     """Makes members in sub-folders and ends all of them, by their own process ids."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.made: list[Member] = []
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.members: list[MemberProcess] = []
 
     def __call__(
         self,
@@ -252,16 +252,16 @@ class MemberFactory:
         *,
         flags: Sequence[str] = (),
         env: Mapping[str, str] | None = None,
-        folder: Path | None = None,
+        directory: Path | None = None,
         name: str = "m",
-    ) -> Member:
-        where = folder or self.folder / f"{binary.name}-{len(self.made)}"
-        member = Member(binary, where, flags=flags, env=env, name=name)
-        self.made.append(member)
+    ) -> MemberProcess:
+        member_dir = directory or self.directory / f"{binary.name}-{len(self.members)}"
+        member = MemberProcess(binary, member_dir, flags=flags, env=env, name=name)
+        self.members.append(member)
         return member
 
     def close(self) -> None:
-        for member in self.made:
+        for member in self.members:
             if member.running:
                 member.kill()
             # Preallocated logs of 64 MB each add up over a whole test run.

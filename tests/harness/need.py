@@ -9,20 +9,20 @@ import pytest
 __tracebackhide__ = True  # so that a skip is reported with the line of its test
 
 
-def in_ci() -> bool:
+def is_in_ci() -> bool:
     return os.environ.get("CI", "").lower() in {"1", "true", "yes"}
 
 
-def need(present: bool, why: str) -> None:
+def require_prerequisite(present: bool, reason: str) -> None:
     """Go on only if ``present``. CI must run everything, so there a gap is a failure."""
     if present:
         return
-    if in_ci():
-        pytest.fail(f"CI must not skip this: {why}", pytrace=False)
-    pytest.skip(why)
+    if is_in_ci():
+        pytest.fail(f"CI must not skip this: {reason}", pytrace=False)
+    pytest.skip(reason)
 
 
-def allow(possible: bool, why: str) -> None:
+def skip_unless(possible: bool, reason: str) -> None:
     """Go on only if the machine permits it (mounting, say). A skip everywhere, CI included."""
     if not possible:
-        pytest.skip(why)
+        pytest.skip(reason)

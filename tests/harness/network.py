@@ -21,30 +21,30 @@ from pathlib import Path
 
 _TUNSETIFF = 0x400454CA
 _IFF_TUN_NO_PI = 0x0001 | 0x1000
-_PREFIX = "kvchaos"
-_numbers = itertools.count()
+_NAMESPACE_PREFIX = "kvchaos"
+_network_ids = itertools.count()
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class NamespaceHost:
     """Where a member is: its namespace, and its addresses to the test and to other members."""
 
     namespace: str
-    client: str
-    peer: str
+    client_ip: str
+    peer_ip: str
 
 
-class Network:
+class NamespaceNetwork:
     """Hosts ``0 .. count - 1``; everything goes with `close`, and with the test's process."""
 
     def __init__(self, count: int) -> None:
-        sweep()
-        serial = next(_numbers)
+        delete_stale_namespaces()
+        serial = next(_network_ids)
         self._serial = f"{os.getpid()}-{serial}"
         # A /24 each of 10.x.y: different for tests that run at the same time, on most days.
-        third = (os.getpid() * 7 + serial) % 0x7F00
-        self._net = f"10.{128 + (third >> 8)}.{third & 0xFF}"
-        self.places: list[Place] = []
+        subnet_index = (os.getpid() * 7 + serial) % 0x7F00
+        self._subnet = f"10.{128 + (subnet_index >> 8)}.{subnet_index & 0xFF}"
+        self.hosts: list[NamespaceHost] = []
         self._devices: list[int] = []
         self._switch: subprocess.Popen[bytes] | None = None
         self.cut: set[tuple[int, int]] = set()
@@ -52,8 +52,8 @@ class Network:
         self.delay = (0.0, 0.0)
         self.loss = 0.0
         try:
-            for number in range(count):
-                self._add(number)
+            for index in range(count):
+                self._add_host(index)
             self._run_switch()
         except BaseException:
             self.close()
@@ -61,38 +61,44 @@ class Network:
 
     # Making
 
-    def _add(self, number: int) -> None:
-        namespace = f"{_PREFIX}-{self._serial}-{number}"
-        near, far = (f"{self._net}.{4 * number + end}" for end in (1, 2))
-        place = Place(namespace, far, f"{self._net}.{201 + number}")
-        short = f"kv{self._serial}{number}".replace("-", ".")[:15]
-        _ip("netns", "add", namespace)
-        self.places.append(place)
-        _ip("link", "add", short, "type", "veth", "peer", "name", "test", "netns", namespace)
-        _ip("addr", "add", f"{near}/30", "dev", short)
-        _ip("link", "set", short, "up")
-        self._tun(number, namespace)
-        for device, address in ("lo", None), ("test", f"{far}/30"), ("peers", f"{place.peer}/29"):
+    def _add_host(self, index: int) -> None:
+        namespace = f"{_NAMESPACE_PREFIX}-{self._serial}-{index}"
+        test_ip, host_ip = (f"{self._subnet}.{4 * index + offset}" for offset in (1, 2))
+        host = NamespaceHost(namespace, host_ip, f"{self._subnet}.{201 + index}")
+        veth_name = f"kv{self._serial}{index}".replace("-", ".")[:15]
+        _run_ip_command("netns", "add", namespace)
+        self.hosts.append(host)
+        _run_ip_command(
+            "link", "add", veth_name, "type", "veth", "peer", "name", "test", "netns", namespace
+        )
+        _run_ip_command("addr", "add", f"{test_ip}/30", "dev", veth_name)
+        _run_ip_command("link", "set", veth_name, "up")
+        self._create_tun_device(index, namespace)
+        for device, address in (
+            ("lo", None),
+            ("test", f"{host_ip}/30"),
+            ("peers", f"{host.peer_ip}/29"),
+        ):
             if address:
-                _ip("-n", namespace, "addr", "add", address, "dev", device)
-            _ip("-n", namespace, "link", "set", device, "up")
+                _run_ip_command("-n", namespace, "addr", "add", address, "dev", device)
+            _run_ip_command("-n", namespace, "link", "set", device, "up")
 
-    def _tun(self, number: int, namespace: str) -> None:
+    def _create_tun_device(self, index: int, namespace: str) -> None:
         """A device that is made here, so that the descriptor is ours, and lives there."""
         device = os.open("/dev/net/tun", os.O_RDWR | os.O_CLOEXEC)
         self._devices.append(device)
-        name = f"kt{self._serial}{number}".replace("-", ".")[:15]
+        name = f"kt{self._serial}{index}".replace("-", ".")[:15]
         fcntl.ioctl(device, _TUNSETIFF, struct.pack("16sH", name.encode(), _IFF_TUN_NO_PI))
-        _ip("link", "set", name, "netns", namespace)
-        _ip("-n", namespace, "link", "set", name, "name", "peers")
+        _run_ip_command("link", "set", name, "netns", namespace)
+        _run_ip_command("-n", namespace, "link", "set", name, "name", "peers")
 
     def _run_switch(self) -> None:
-        words: list[str] = []
-        for device, place in zip(self._devices, self.places, strict=True):
-            words += [str(device), place.peer]
+        args: list[str] = []
+        for device, host in zip(self._devices, self.hosts, strict=True):
+            args += [str(device), host.peer_ip]
         script = Path(__file__).with_name("tun_switch.py")
         self._switch = subprocess.Popen(
-            [sys.executable, str(script), *words],
+            [sys.executable, str(script), *args],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             pass_fds=self._devices,
@@ -100,18 +106,20 @@ class Network:
         for device in self._devices:
             os.close(device)
         self._devices = []
-        self._tell()
+        self._send_state_to_switch()
 
-    def hurry_tcp(self) -> None:
+    def limit_tcp_retransmit_timeout(self) -> None:
         """After a cut TCP is silent until it sends again, for about as long as the cut took, and
         Go's members are silent with it. Where the kernel can be told, for 1 s at most."""
-        words = ["sysctl", "-q", "-w", "net.ipv4.tcp_rto_max_ms=1000"]
-        for place in self.places:
-            subprocess.run(inside(place.namespace, words), check=False, capture_output=True)
+        args = ["sysctl", "-q", "-w", "net.ipv4.tcp_rto_max_ms=1000"]
+        for host in self.hosts:
+            subprocess.run(
+                make_netns_command(host.namespace, args), check=False, capture_output=True
+            )
 
     # Disturbing
 
-    def _tell(self) -> None:
+    def _send_state_to_switch(self) -> None:
         assert self._switch is not None
         assert self._switch.stdin is not None
         assert self._switch.stdout is not None
@@ -123,10 +131,10 @@ class Network:
         }
         self._switch.stdin.write(json.dumps(state).encode() + b"\n")
         self._switch.stdin.flush()
-        answer = self._switch.stdout.readline()
-        assert answer == b"ok\n", f"the switch said {answer!r}"
+        response = self._switch.stdout.readline()
+        assert response == b"ok\n", f"the switch said {response!r}"
 
-    def disturb(
+    def set_faults(
         self,
         *,
         cut: Iterable[tuple[int, int]] = (),
@@ -138,10 +146,10 @@ class Network:
         are those that are ``closed``: to who wants to begin a connection."""
         self.cut, self.closed = set(cut), set(closed)
         self.delay, self.loss = delay, loss
-        self._tell()
+        self._send_state_to_switch()
 
     def heal(self) -> None:
-        self.disturb()
+        self.set_faults()
 
     def close(self) -> None:
         switch, self._switch = self._switch, None
@@ -154,34 +162,38 @@ class Network:
                         pipe.close()
         for device in self._devices:
             os.close(device)
-        for place in self.places:
-            subprocess.run(["ip", "netns", "del", place.namespace], check=False)
-        self.places, self._devices = [], []
+        for host in self.hosts:
+            subprocess.run(["ip", "netns", "del", host.namespace], check=False)
+        self.hosts, self._devices = [], []
 
 
-def inside(namespace: str, command: Sequence[str]) -> list[str]:
+def make_netns_command(namespace: str, command: Sequence[str]) -> list[str]:
     """The command that runs another in a namespace, as the same process."""
     return ["ip", "netns", "exec", namespace, *command]
 
 
-def both_ways(one: int, *others: int) -> set[tuple[int, int]]:
-    return {(one, other) for other in others} | {(other, one) for other in others}
+def make_bidirectional_links(host: int, *others: int) -> set[tuple[int, int]]:
+    return {(host, other) for other in others} | {(other, host) for other in others}
 
 
-def sweep() -> None:
+def delete_stale_namespaces() -> None:
     """Take away what processes left behind that could not clean up."""
-    for line in _ip("netns", "list").splitlines():
+    for line in _run_ip_command("netns", "list").splitlines():
         name = line.partition(" ")[0]
         parts = name.split("-")
-        if parts[0] == _PREFIX and len(parts) == 4 and not Path(f"/proc/{parts[1]}").exists():
-            _ip("netns", "del", name)
+        if (
+            parts[0] == _NAMESPACE_PREFIX
+            and len(parts) == 4
+            and not Path(f"/proc/{parts[1]}").exists()
+        ):
+            _run_ip_command("netns", "del", name)
 
 
 @functools.cache
-def why_not() -> str:
+def get_netns_skip_reason() -> str:
     """What keeps this machine from having such a network; empty if nothing does."""
     try:
-        Network(1).close()
+        NamespaceNetwork(1).close()
     except FileNotFoundError as error:
         return f"no network of namespaces: {error.filename} is missing"
     except OSError as error:
@@ -191,6 +203,6 @@ def why_not() -> str:
     return ""
 
 
-def _ip(*words: str) -> str:
-    done = subprocess.run(["ip", *words], capture_output=True, text=True, check=True, timeout=30)
-    return done.stdout
+def _run_ip_command(*args: str) -> str:
+    result = subprocess.run(["ip", *args], capture_output=True, text=True, check=True, timeout=30)
+    return result.stdout

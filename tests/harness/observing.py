@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from kvorum.embed import Member
-from kvorum.sidecar.inline import Inline
-from kvorum.sidecar.insight.insight import Insight
+from kvorum.sidecar.inline import InProcessSidecarLauncher
+from kvorum.sidecar.insight.insight import InsightService
 
 
-async def insight_of(member: Member) -> Insight:
+async def get_sidecar_insight(member: Member) -> InsightService:
     """What the sidecar knows, with everything that has happened until now."""
     sidecar = member.server.sidecar
-    if not isinstance(sidecar.launch, Inline):
-        sidecar.launch = Inline(member.server.state.store)  # it was not needed until now
-    await sidecar.ask("compacting", 0)  # which is not answered before all reports are read
-    assert isinstance(sidecar.launch, Inline)
-    return sidecar.launch.observer.insight
+    if not isinstance(sidecar.launch, InProcessSidecarLauncher):
+        sidecar.launch = InProcessSidecarLauncher(
+            member.server.state.store
+        )  # it was not needed until now
+    await sidecar.call("compacting", 0)  # which is not answered before all reports are read
+    assert isinstance(sidecar.launch, InProcessSidecarLauncher)
+    return sidecar.launch.handlers.insight

@@ -8,6 +8,6 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-def flat(parts: Iterable[Iterable[T]]) -> list[T]:
+def flatten_chunks(chunks: Iterable[Iterable[T]]) -> list[T]:
     """What is in the parts, in their order."""
-    return [item for part in parts for item in part]
+    return [item for chunk in chunks for item in chunk]

@@ -26,15 +26,15 @@ FIXTURE_MARKERS: Final = {
     "browser": "browser",
     "network": "root",
 }
-NOT_QUICK: Final = frozenset({"slow", "long", *FIXTURE_MARKERS.values()})
+NON_QUICK_MARKERS: Final = frozenset({"slow", "long", *FIXTURE_MARKERS.values()})
 COMPILED_PACKAGE_TESTS: Final = tuple(
     f"tests/{kind}/{name}/" for kind in ("unit", "integration") for name in ("common", "member")
 )
 MAX_WORKERS: Final = 12
-LOG_FILES: Final = 10
-LOG_LINES: Final = 30
+MAX_LOG_FILES: Final = 10
+MAX_LOG_LINES: Final = 30
 
-_STARTED: Final = pytest.StashKey[float]()
+_START_TIME_KEY: Final = pytest.StashKey[float]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -57,8 +57,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Use several workers per core, because the tests often wait, and the slow ones more so. Use
     none for a single file, or if the output is to be seen."""
-    is_one_file = len(config.args) == 1 and not Path(config.args[0]).is_dir()
-    if is_one_file or config.getoption("capture") == "no":
+    is_single_file = len(config.args) == 1 and not Path(config.args[0]).is_dir()
+    if is_single_file or config.getoption("capture") == "no":
         return 0
     per_core = 3 if config.option.file_or_dir and not os.environ["KVORUM_PLAIN"] else 2
     cores = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
@@ -68,10 +68,10 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     if config.option.seed is not None:
-        os.environ[seeds.VARIABLE] = str(config.option.seed)
-    config.option.seed = seeds.session_seed()
+        os.environ[seeds.SEED_ENV_VAR] = str(config.option.seed)
+    config.option.seed = seeds.get_session_seed()
     config.option.hypothesis_seed = config.option.hypothesis_seed or config.option.seed
-    _configure_hypothesis(examples=20 if _wants_only_quick(config) else 50)
+    _configure_hypothesis(examples=20 if _is_quick_run(config) else 50)
     # A shell's background jobs ignore SIGINT, and the programs under test would inherit that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -79,10 +79,10 @@ def pytest_configure(config: pytest.Config) -> None:
         # Linux shares the CPU between sessions first ("The autogroup feature" in sched(7)), and
         # members have their own. Otherwise, all workers together would count as one of those.
         os.setsid()
-        _kill_group_after_exit()
+        _kill_process_group_on_exit()
 
 
-def _wants_only_quick(config: pytest.Config) -> bool:
+def _is_quick_run(config: pytest.Config) -> bool:
     markers = config.option.markexpr
     return markers == "quick" or not (config.option.file_or_dir or markers)
 
@@ -95,7 +95,7 @@ def _configure_hypothesis(examples: int) -> None:
     settings.load_profile("kvorum")
 
 
-def _kill_group_after_exit() -> None:
+def _kill_process_group_on_exit() -> None:
     """After Ctrl-C, xdist kills its workers before their fixtures have stopped the servers."""
     reader, _open_until_exit = os.pipe()
     command = ["/bin/sh", "-c", "read _; kill -KILL 0"]
@@ -111,7 +111,7 @@ def pytest_sessionstart() -> None:
         return
     if not Path(compiled.__file__).is_relative_to(sys.prefix):
         raise pytest.UsageError(f"INSTALLED is set, but the tests imported {compiled.__file__}")
-    if not (compiled.in_use() or os.environ["KVORUM_PLAIN"]):
+    if not (compiled.is_compiled() or os.environ["KVORUM_PLAIN"]):
         raise pytest.UsageError("INSTALLED is set, but that wheel is not compiled: step `compile`")
 
 
@@ -126,7 +126,7 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-def refreeze() -> None:
+def reset_gc_freeze() -> None:
     """End a test's own ``gc.freeze()``. Just unfreezing would include the collected tests, and each
     full collection would then pause later tests for longer than their election timeouts."""
     gc.unfreeze()
@@ -137,17 +137,17 @@ def refreeze() -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Mark tests by their fixtures. Without paths or ``-m``, select only the quick ones."""
-    only_quick = _wants_only_quick(config)
+    only_quick = _is_quick_run(config)
     quick_paths = tuple(config.getini("testpaths"))
     selected: list[pytest.Item] = []
     deselected: list[pytest.Item] = []
     for item in items:
-        for fixture in FIXTURE_MARKERS.keys() & _fixture_names(item):
+        for fixture in FIXTURE_MARKERS.keys() & _get_fixture_names(item):
             item.add_marker(FIXTURE_MARKERS[fixture])
         if item.get_closest_marker("long") and not config.getoption("long"):
             item.add_marker(pytest.mark.skip(reason="needs --long"))
         marks = {mark.name for mark in item.iter_markers()}
-        is_quick = item.nodeid.startswith(quick_paths) and not marks & NOT_QUICK
+        is_quick = item.nodeid.startswith(quick_paths) and not marks & NON_QUICK_MARKERS
         if is_quick:
             item.add_marker("quick")
         if item.nodeid.startswith(COMPILED_PACKAGE_TESTS):
@@ -159,15 +159,18 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = selected
 
 
-def _fixture_names(item: pytest.Item) -> list[str]:
+def _get_fixture_names(item: pytest.Item) -> list[str]:
     """Include the string parameters, which a test may pass to ``getfixturevalue``."""
     params = item.callspec.params.values() if hasattr(item, "callspec") else ()
-    return [*getattr(item, "fixturenames", ()), *(one for one in params if isinstance(one, str))]
+    return [
+        *getattr(item, "fixturenames", ()),
+        *(param for param in params if isinstance(param, str)),
+    ]
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    random.seed(f"{seeds.session_seed()} {item.nodeid}")
+    random.seed(f"{seeds.get_session_seed()} {item.nodeid}")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -176,29 +179,29 @@ def pytest_runtest_makereport(
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Show the seed of a failed test, and the logs that were written while it ran."""
     report = yield
-    started = item.stash.setdefault(_STARTED, call.start)
+    started_at = item.stash.setdefault(_START_TIME_KEY, call.start)
     if report.failed:
-        for path in _logs_since(item.config._tmp_path_factory.getbasetemp(), started):
+        for path in _find_logs_since(item.config._tmp_path_factory.getbasetemp(), started_at):
             with path.open(errors="replace") as log:
-                lines = [line.rstrip()[:500] for line in deque(log, LOG_LINES)]
+                lines = [line.rstrip()[:500] for line in deque(log, MAX_LOG_LINES)]
             report.sections.append((str(path), "\n".join(lines)))
-        command = f"pytest '{item.nodeid}' --seed {seeds.session_seed()}"
-        if _wants_only_quick(item.config):
+        command = f"pytest '{item.nodeid}' --seed {seeds.get_session_seed()}"
+        if _is_quick_run(item.config):
             command += " -m quick"  # for the same number of examples
         prefix = "" if os.environ["KVORUM_PLAIN"] else "KVORUM_PLAIN= "
         report.sections.append(("to repeat this test", prefix + command))
     return report
 
 
-def _logs_since(folder: Path, started: float) -> list[Path]:
+def _find_logs_since(directory: Path, started_at: float) -> list[Path]:
     logs = [
         Path(parent, name)
-        for parent, _, names in os.walk(folder)
+        for parent, _, names in os.walk(directory)
         for name in names
         if name == "log" or name.endswith(".log")
     ]
-    written = (log for log in logs if log.is_file() and log.stat().st_mtime >= started)
-    return sorted(written)[:LOG_FILES]
+    recent = (log for log in logs if log.is_file() and log.stat().st_mtime >= started_at)
+    return sorted(recent)[:MAX_LOG_FILES]
 
 
 # Test the sources, even if they have been compiled. An empty value selects the compiled modules.
@@ -207,6 +210,6 @@ os.environ.setdefault("KVORUM_PLAIN", "1")
 # abort once the child closes their files. No child uses grpcio.
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 pytest.register_assert_rewrite("tests.harness.doc_examples")
-if portable.PORTABLE:
+if portable.PORTABLE_MODE:
     import_module("kvorum.testing.plugin")  # its fixtures start servers, so they must see Linux
-    portable.hide()
+    portable.hide_nonportable_apis()

@@ -6,7 +6,7 @@ tests and the standard library still need Linux to run servers, so they see ever
 in other processes, where nothing is hidden.
 
 This is a variable and not an option of pytest, because it must take effect before any
-``conftest.py`` imports the client. Use `python` to start a client in another process.
+``conftest.py`` imports the client. Use `make_python_command` to start a client in another process.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from typing import Any, Final
 
 import pytest
 
-PORTABLE: Final = os.environ.get("KVORUM_PORTABLE") == "1"
+PORTABLE_MODE: Final = os.environ.get("KVORUM_PORTABLE") == "1"
 
-COMMON_NAMES: Final = {
+PORTABLE_NAMES: Final = {
     "errno": "EEXIST",
     "mmap": "",
     "os": "O_RDONLY O_RDWR PathLike SEEK_SET close environ fspath fstat fsync getpid lseek name"
@@ -50,99 +50,105 @@ _UNIX_METHODS: Final = {
     " add_signal_handler remove_signal_handler create_unix_connection create_unix_server",
 }
 """The default event loop on Windows has none of these methods."""
-_PACKAGES: Final = {"kvorum", "google", "hpack", *sys.stdlib_module_names}
-_OPTIONAL: Final = {"msgspec", "opentelemetry"}
+_ALLOWED_PACKAGES: Final = {"kvorum", "google", "hpack", *sys.stdlib_module_names}
+_OPTIONAL_PACKAGES: Final = {"msgspec", "opentelemetry"}
 """Extras, which the client may import on first use, but not while it is loading."""
-_SERVER: Final = ("kvorum.commands", "kvorum.embed", "kvorum.member", "kvorum.sidecar")
-_TICK: Final = 1 / 64
+_SERVER_PACKAGES: Final = ("kvorum.commands", "kvorum.embed", "kvorum.member", "kvorum.sidecar")
+_CLOCK_RESOLUTION_SECONDS: Final = 1 / 64
 """The resolution of the monotonic clock on Windows before Python 3.13, in seconds."""
-CLOCK_ERROR: Final = _TICK if PORTABLE else 0.0
+CLOCK_TOLERANCE_SECONDS: Final = _CLOCK_RESOLUTION_SECONDS if PORTABLE_MODE else 0.0
 """How many seconds early a timeout of the client may end."""
 
 
-def posix_only(what: str) -> pytest.MarkDecorator:
+def posix_only(feature: str) -> pytest.MarkDecorator:
     """Return a mark that skips a test of something that Windows does not have."""
-    return pytest.mark.skipif(PORTABLE, reason=f"Windows has no {what}")
+    return pytest.mark.skipif(PORTABLE_MODE, reason=f"Windows has no {feature}")
 
 
-def python(program: str, *, portable: bool = PORTABLE) -> list[str]:
+def make_python_command(source: str, *, portable: bool = PORTABLE_MODE) -> list[str]:
     """Return the command that runs a client program, given as source code."""
     if portable:
-        program = f"import runpy; runpy.run_path({str(Path(__file__))!r})['hide']()\n{program}"
+        source = f"import runpy; runpy.run_path({str(Path(__file__))!r})['hide']()\n{source}"
     elif "gevent.monkey" in sys.modules:  # the tests run under gevent
-        program = f"from gevent import monkey; monkey.patch_all()\n{program}"
-    return [sys.executable, "-c", program]
+        source = f"from gevent import monkey; monkey.patch_all()\n{source}"
+    return [sys.executable, "-c", source]
 
 
-def hide() -> None:
+def hide_nonportable_apis() -> None:
     """Import the whole client with everything hidden from it, and keep it that way."""
     assert "kvorum.client" not in sys.modules, "the client was imported too early"
     before = set(sys.modules)
-    client: set[str] = set()
+    client_modules: set[str] = set()
 
     def is_client(module: str) -> bool:
         # While the client is loading, it consists of all the modules that it loads.
-        return module in client if client else module.startswith("kvorum.")
+        return module in client_modules if client_modules else module.startswith("kvorum.")
 
     # pytest adds an import of itself to the modules whose assertions it rewrites.
-    allowed = (_PACKAGES - {*_UNIX_MODULES.split()}) | {"_pytest"}
-    builtins.__import__ = _checked_import(is_client, allowed)
+    allowed = (_ALLOWED_PACKAGES - {*_UNIX_MODULES.split()}) | {"_pytest"}
+    builtins.__import__ = _make_import_guard(is_client, allowed)
     for package in ("kvorum.client", "kvorum.recipes"):
-        for found in walk_packages(import_module(package).__path__, f"{package}."):
-            if found.name != "kvorum.client.tracing":  # it would turn tracing on
-                import_module(found.name)
+        for module_info in walk_packages(import_module(package).__path__, f"{package}."):
+            if module_info.name != "kvorum.client.tracing":  # it would turn tracing on
+                import_module(module_info.name)
     loaded = {name for name in set(sys.modules) - before if name.startswith("kvorum.")}
-    assert not any(name.startswith(_SERVER) for name in loaded), loaded
+    assert not any(name.startswith(_SERVER_PACKAGES) for name in loaded), loaded
     import_module("kvorum.testing.plugin")  # must be importable, but its fixtures need the server
-    client.update(loaded, ["kvorum.client.tracing"])
-    allowed.update(_OPTIONAL)
+    client_modules.update(loaded, ["kvorum.client.tracing"])
+    allowed.update(_OPTIONAL_PACKAGES)
     for owner, names in _UNIX_METHODS.items():
         for name in names.split():
-            setattr(owner, name, _checked_method(getattr(owner, name), is_client))
+            setattr(owner, name, _make_method_guard(getattr(owner, name), is_client))
 
 
-def _checked_import(
+def _make_import_guard(
     is_client: Callable[[str], bool], allowed: set[str]
 ) -> Callable[..., ModuleType]:
-    load = builtins.__import__
-    reduced = {name: _reduced(name, names.split()) for name, names in COMMON_NAMES.items()}
-    vars(reduced["os"])["name"] = "nt"
-    vars(reduced["time"])["monotonic"] = lambda: time.monotonic() // _TICK * _TICK
+    real_import = builtins.__import__
+    restricted = {
+        name: _make_restricted_module(name, names.split()) for name, names in PORTABLE_NAMES.items()
+    }
+    vars(restricted["os"])["name"] = "nt"
+    vars(restricted["time"])["monotonic"] = lambda: (
+        time.monotonic() // _CLOCK_RESOLUTION_SECONDS * _CLOCK_RESOLUTION_SECONDS
+    )
 
-    def checked(name: str, globals: Any = None, *more: Any, **named: Any) -> ModuleType:
+    def guarded_import(name: str, globals: Any = None, *args: Any, **kwargs: Any) -> ModuleType:
         importer = (globals or {}).get("__name__") or ""
         # C functions that import a module pass an empty list of names; statements never do.
-        if not is_client(importer) or more[1:2] == ([],):
-            return load(name, globals, *more, **named)
-        if name in reduced:
-            return reduced[name]
+        if not is_client(importer) or args[1:2] == ([],):
+            return real_import(name, globals, *args, **kwargs)
+        if name in restricted:
+            return restricted[name]
         is_for_plugin = name == "pytest" and importer.startswith("kvorum.testing")
-        if name.startswith(_SERVER) or not (name.partition(".")[0] in allowed or is_for_plugin):
+        if name.startswith(_SERVER_PACKAGES) or not (
+            name.partition(".")[0] in allowed or is_for_plugin
+        ):
             raise ModuleNotFoundError(f"{name} is hidden from the client", name=name)
-        return load(name, globals, *more, **named)
+        return real_import(name, globals, *args, **kwargs)
 
-    return checked
+    return guarded_import
 
 
-def _reduced(name: str, names: list[str]) -> ModuleType:
+def _make_restricted_module(name: str, names: list[str]) -> ModuleType:
     module = import_module(name)
-    copy = ModuleType(name)
+    proxy = ModuleType(name)
 
-    def find(attribute: str) -> Any:
+    def get_attribute(attribute: str) -> Any:
         if attribute not in names and not attribute.startswith("__"):
             raise AttributeError(f"{name}.{attribute} is hidden from the client: see COMMON_NAMES")
         return getattr(module, attribute)  # looked up each time, because tests replace some
 
-    vars(copy)["__getattr__"] = find
-    return copy
+    vars(proxy)["__getattr__"] = get_attribute
+    return proxy
 
 
-def _checked_method(
+def _make_method_guard(
     method: Callable[..., Any], is_client: Callable[[str], bool]
 ) -> Callable[..., Any]:
-    def checked(*args: Any, **named: Any) -> Any:
+    def guarded_method(*args: Any, **kwargs: Any) -> Any:
         if is_client(sys._getframe(1).f_globals.get("__name__", "")):
             raise NotImplementedError(f"{method.__name__} is hidden from the client")
-        return method(*args, **named)
+        return method(*args, **kwargs)
 
-    return checked
+    return guarded_method

@@ -10,56 +10,58 @@ from collections import deque
 # Below the range from which the kernel takes the ports of outgoing connections, so that a port
 # stays free between its choice here and the server's listen. Each test process has a part of its
 # own, so that those that run side by side do not choose the same one.
-_LOWEST, _PARTS, _SIZE = 11000, 32, 640
-_random = random.Random(os.getpid() * 7919)
-_given: deque[int] = deque(maxlen=_SIZE * 3 // 4)
+_MIN_PORT, _BLOCK_COUNT, _PORTS_PER_BLOCK = 11000, 32, 640
+_rng = random.Random(os.getpid() * 7919)
+_recent_ports: deque[int] = deque(maxlen=_PORTS_PER_BLOCK * 3 // 4)
 
 
-def _part() -> tuple[int, socket.socket | None]:
+def _reserve_port_block() -> tuple[int, socket.socket | None]:
     """The first port of this process's part; the part is ours while we listen there."""
-    for lowest in range(_LOWEST, _LOWEST + _PARTS * _SIZE, _SIZE):
-        mark = socket.socket()
+    for first_port in range(
+        _MIN_PORT, _MIN_PORT + _BLOCK_COUNT * _PORTS_PER_BLOCK, _PORTS_PER_BLOCK
+    ):
+        listener = socket.socket()
         try:
-            mark.bind(("127.0.0.1", lowest))
-            mark.listen(1)
+            listener.bind(("127.0.0.1", first_port))
+            listener.listen(1)
         except OSError:
-            mark.close()
+            listener.close()
             continue
-        return lowest, mark
-    return _LOWEST + _random.randrange(_PARTS) * _SIZE, None
+        return first_port, listener
+    return _MIN_PORT + _rng.randrange(_BLOCK_COUNT) * _PORTS_PER_BLOCK, None
 
 
-_lowest, _mark = _part()
+_block_start, _block_listener = _reserve_port_block()
 
 
 def free_port() -> int:
     """A port nobody listens on, and none of those given last."""
     for _ in range(1000):
-        port = _random.randrange(_lowest + 1, _lowest + _SIZE)
-        if port not in _given and _is_free(port):
-            _given.append(port)
+        port = _rng.randrange(_block_start + 1, _block_start + _PORTS_PER_BLOCK)
+        if port not in _recent_ports and _is_port_free(port):
+            _recent_ports.append(port)
             return port
     raise RuntimeError("no free port found in 1000 tries")
 
 
-def two_free_ports() -> int:
+def find_free_port_pair() -> int:
     """The first of two, one after the other: for ``kvorum up``."""
-    return free_ports(2)
+    return find_free_port_range(2)
 
 
-def free_ports(count: int) -> int:
+def find_free_port_range(count: int) -> int:
     """The first of several consecutive ports."""
     while True:
         port = free_port()
-        rest = range(port + 1, port + count)
-        if rest.stop <= _lowest + _SIZE and all(
-            one not in _given and _is_free(one) for one in rest
+        following = range(port + 1, port + count)
+        if following.stop <= _block_start + _PORTS_PER_BLOCK and all(
+            candidate not in _recent_ports and _is_port_free(candidate) for candidate in following
         ):
-            _given.extend(rest)
+            _recent_ports.extend(following)
             return port
 
 
-def _is_free(port: int) -> bool:
+def _is_port_free(port: int) -> bool:
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:

@@ -9,73 +9,75 @@ import subprocess
 import sys
 from typing import Self
 
-from kvorum.common.process import stat_fields
-from tests.harness.member import ended
+from kvorum.common.process import read_proc_stat
+from tests.harness.member import wait_for_exit_code
 from tests.harness.project import ROOT
 from tests.harness.wait import wait_for
 
-EXAMPLES = ROOT / "examples"
-END_SECONDS = 60.0
+EXAMPLES_DIR = ROOT / "examples"
+EXIT_TIMEOUT_SECONDS = 60.0
 
 # Nothing of the user's own settings. And modules are compiled once, not for each program, which
 # would double the time of these tests.
-_LEFT_OUT = ("ETCDCTL_", "PYTHONDONTWRITEBYTECODE")
-_ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(_LEFT_OUT)}
+_EXCLUDED_VARS = ("ETCDCTL_", "PYTHONDONTWRITEBYTECODE")
+_BASE_ENV = {
+    name: value for name, value in os.environ.items() if not name.startswith(_EXCLUDED_VARS)
+}
 
 
-class Program:
+class ExampleProcess:
     """One that runs. Its output, errors included, is read line by line."""
 
     def __init__(self, name: str, *arguments: object, endpoint: str, **env: str) -> None:
         self.process = subprocess.Popen(
-            [sys.executable, "-X", "faulthandler", str(EXAMPLES / name), *map(str, arguments)],
+            [sys.executable, "-X", "faulthandler", str(EXAMPLES_DIR / name), *map(str, arguments)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            env=_ENVIRONMENT | {"ETCDCTL_ENDPOINTS": endpoint, "PYTHONUNBUFFERED": "1"} | env,
+            env=_BASE_ENV | {"ETCDCTL_ENDPOINTS": endpoint, "PYTHONUNBUFFERED": "1"} | env,
         )
         assert self.process.stdout is not None
         self._output = self.process.stdout
 
-    def line(self) -> str:
+    def read_line(self) -> str:
         """The next line, without its end; empty after the last."""
         return self._output.readline().rstrip("\n")
 
     def has_output(self) -> bool:
-        """Whether `line` would have one at once."""
+        """Whether `read_line` would have one at once."""
         return bool(select.select([self._output], [], [], 0)[0])
 
-    def answer(self, text: str) -> None:
+    def write_line(self, text: str) -> None:
         """Type a line."""
         assert self.process.stdin is not None
         self.process.stdin.write(text + "\n")
         self.process.stdin.flush()
 
-    def rest(self, code: int = 0) -> list[str]:
+    def read_until_exit(self, code: int = 0) -> list[str]:
         """What it has yet to say. It has to end with this exit code."""
         lines = self._output.read().splitlines()
-        assert ended(self.process, END_SECONDS) == code, lines
+        assert wait_for_exit_code(self.process, EXIT_TIMEOUT_SECONDS) == code, lines
         return lines
 
     def interrupt(self) -> None:
         """Ctrl-C, which has to end it at once."""
         # Python loses a KeyboardInterrupt that is raised in a finalizer, and notices a signal that
         # arrives just before a blocking call only after that call.
-        wait_for(lambda: stat_fields(self.process.pid)[0] == "S", "idle program")
+        wait_for(lambda: read_proc_stat(self.process.pid)[0] == "S", "idle program")
         self.process.send_signal(signal.SIGINT)
         try:
-            self.process.wait(END_SECONDS)
+            self.process.wait(EXIT_TIMEOUT_SECONDS)
         except subprocess.TimeoutExpired:
             self.process.send_signal(signal.SIGABRT)  # faulthandler prints where it hangs
-        said = self._output.read()
-        assert ended(self.process, END_SECONDS) == -signal.SIGINT, said
-        assert "KeyboardInterrupt" in said
+        output = self._output.read()
+        assert wait_for_exit_code(self.process, EXIT_TIMEOUT_SECONDS) == -signal.SIGINT, output
+        assert "KeyboardInterrupt" in output
 
     def kill(self) -> None:
         """Have it die without a farewell."""
         self.process.kill()
-        ended(self.process, END_SECONDS)
+        wait_for_exit_code(self.process, EXIT_TIMEOUT_SECONDS)
 
     def __enter__(self) -> Self:
         return self

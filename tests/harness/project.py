@@ -12,52 +12,54 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 
 
-class Project:
-    """``folder`` has no configuration; temporary files go to ``temporary``. Programs that get
+class TempUserProject:
+    """``directory`` has no configuration; temporary files go to ``temp_dir``. Programs that get
     ``environment`` use this checkout."""
 
-    def __init__(self, place: Path) -> None:
-        self.folder = place / "project"
-        self.temporary = place / "tmp"
-        for made in (self.folder, self.temporary):
-            made.mkdir()
-        plain = os.environ.get("KVORUM_PLAIN", "")
+    def __init__(self, base_dir: Path) -> None:
+        self.directory = base_dir / "project"
+        self.temp_dir = base_dir / "tmp"
+        for directory in (self.directory, self.temp_dir):
+            directory.mkdir()
+        no_extensions = os.environ.get("KVORUM_PLAIN", "")
         self.environment = {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-            "KVORUM_PLAIN": plain,
-            "PYTHONPATH": f"{_installed(place / 'site')}:{ROOT / 'src'}",
-            "TMPDIR": str(self.temporary),
+            "KVORUM_PLAIN": no_extensions,
+            "PYTHONPATH": f"{_create_fake_dist_info(base_dir / 'site')}:{ROOT / 'src'}",
+            "TMPDIR": str(self.temp_dir),
         }
 
-    def test(self, *arguments: str) -> str:
+    def run_pytest(self, *arguments: str) -> str:
         """Run pytest; all that it says."""
-        said = self.folder / "said"  # a pipe would wait for everybody who has it open
-        with said.open("w") as output:
+        output_path = self.directory / "said"  # a pipe would wait for everybody who has it open
+        with output_path.open("w") as output:
             subprocess.run(
                 [sys.executable, "-m", "pytest", "-v", "--durations=0", *arguments],
-                cwd=self.folder,
+                cwd=self.directory,
                 env=self.environment,
                 stdout=output,
                 stderr=output,
                 timeout=100,
                 check=False,
             )
-        return said.read_text()
+        return output_path.read_text()
 
 
-def _installed(site: Path) -> Path:
+def _create_fake_dist_info(site_dir: Path) -> Path:
     """A folder that declares the plugin as an installed package would."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    info = site / "kvorum-0.dist-info"
+    info = site_dir / "kvorum-0.dist-info"
     info.mkdir(parents=True)
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: kvorum\nVersion: 0\n")
-    points = (f"{name} = {at}" for name, at in project["entry-points"]["pytest11"].items())
-    (info / "entry_points.txt").write_text("\n".join(["[pytest11]", *points]))
+    entry_points = (
+        f"{name} = {target}" for name, target in project["entry-points"]["pytest11"].items()
+    )
+    (info / "entry_points.txt").write_text("\n".join(["[pytest11]", *entry_points]))
     # By this list pytest decides whose assertions it rewrites.
     (info / "RECORD").write_text("kvorum/__init__.py,,\nkvorum/testing/plugin.py,,\n")
-    return site
+    return site_dir
 
 
-def outcome(said: str) -> str:
+def parse_pytest_summary(output: str) -> str:
     """The last line of pytest without its time: ``2 passed``."""
-    return re.sub(r" in .*", "", said.splitlines()[-1].strip("= "))
+    return re.sub(r" in .*", "", output.splitlines()[-1].strip("= "))

@@ -9,72 +9,74 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Final, Self
 
-_PIECE: Final = 1 << 16
+_CHUNK_BYTES: Final = 1 << 16
 
 
-class RoughWay:
+class FlakyProxy:
     """Passes TCP connections on to a port of this machine. What is set holds at once, for all.
 
-    ``delay`` is in seconds, for each piece of an answer. ``cut`` is the chance that a connection is
+    ``delay`` is in seconds, for each piece of an answer. ``disconnect_rate`` is the chance that a connection is
     cut there.
     """
 
-    def __init__(self, target: int, seed: int) -> None:
-        self.delay = self.cut = 0.0
+    def __init__(self, target_port: int, seed: int) -> None:
+        self.delay = self.disconnect_rate = 0.0
         self.is_down = False
-        self._target = target
-        self._chance = random.Random(seed)
+        self._target_port = target_port
+        self._rng = random.Random(seed)
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
-        self._ended = threading.Event()
+        self._closed = threading.Event()
 
     def __enter__(self) -> Self:
-        threading.Thread(target=self._accept, daemon=True).start()
+        threading.Thread(target=self._accept_connections, daemon=True).start()
         return self
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        exc_type: type[BaseException] | None,
         error: BaseException | None,
-        at: TracebackType | None,
+        traceback: TracebackType | None,
     ) -> None:
-        self._ended.set()
+        self._closed.set()
         self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
 
-    def smooth(self) -> None:
-        self.delay = self.cut = 0.0
+    def clear_faults(self) -> None:
+        self.delay = self.disconnect_rate = 0.0
         self.is_down = False
 
-    def _accept(self) -> None:
+    def _accept_connections(self) -> None:
         with suppress(OSError):  # the listener was closed
             while True:
                 client, _ = self._listener.accept()
-                threading.Thread(target=self._pass_on, args=(client,), daemon=True).start()
+                threading.Thread(target=self._proxy_connection, args=(client,), daemon=True).start()
 
-    def _pass_on(self, client: socket.socket) -> None:
+    def _proxy_connection(self, client: socket.socket) -> None:
         with client, suppress(OSError):
             if self.is_down:
                 return
-            with socket.create_connection(("127.0.0.1", self._target)) as server:
-                for one in (client, server):  # or small pieces are delayed by up to 40 ms
-                    one.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                there = threading.Thread(target=self._pump, args=(client, server), daemon=True)
-                there.start()
-                self._pump(server, client, is_answer=True)
-                there.join()
+            with socket.create_connection(("127.0.0.1", self._target_port)) as server:
+                for sock in (client, server):  # or small pieces are delayed by up to 40 ms
+                    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                request_thread = threading.Thread(
+                    target=self._forward_data, args=(client, server), daemon=True
+                )
+                request_thread.start()
+                self._forward_data(server, client, is_response=True)
+                request_thread.join()
 
-    def _pump(
-        self, source: socket.socket, target: socket.socket, *, is_answer: bool = False
+    def _forward_data(
+        self, source: socket.socket, target: socket.socket, *, is_response: bool = False
     ) -> None:
         with suppress(OSError):
-            while data := source.recv(_PIECE):
-                if is_answer:
-                    self._ended.wait(self.delay)
-                    if self.is_down or self._chance.random() < self.cut:
+            while data := source.recv(_CHUNK_BYTES):
+                if is_response:
+                    self._closed.wait(self.delay)
+                    if self.is_down or self._rng.random() < self.disconnect_rate:
                         target.sendall(data[: len(data) // 2])
                         break
                 target.sendall(data)
-        for one in (source, target):
+        for sock in (source, target):
             with suppress(OSError):
-                one.shutdown(socket.SHUT_RDWR)
+                sock.shutdown(socket.SHUT_RDWR)

@@ -17,7 +17,7 @@ import grpc
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import v3lockpb
 
-_OPTIONS = [
+_CHANNEL_OPTIONS = [
     ("grpc.max_receive_message_length", -1),
     ("grpc.max_send_message_length", -1),
     ("grpc.enable_retries", 0),
@@ -26,11 +26,11 @@ _OPTIONS = [
     ("grpc.max_reconnect_backoff_ms", 200),
     ("grpc.initial_reconnect_backoff_ms", 50),
 ]
-CALL_SECONDS = 30.0
+CALL_TIMEOUT_SECONDS = 30.0
 _HEALTH_PATH = "/grpc.health.v1.Health/Check"
 
 
-class Reply(NamedTuple):
+class RpcResult(NamedTuple):
     """What one call gave: a message, or a status code with its text."""
 
     body: bytes
@@ -42,7 +42,7 @@ class Reply(NamedTuple):
         return self.code == "OK"
 
 
-class Rpc(NamedTuple):
+class RpcMethod(NamedTuple):
     """One unary method: where it is, and what its reply is."""
 
     path: str
@@ -50,64 +50,68 @@ class Rpc(NamedTuple):
     response: Any
 
 
-def rpc_of(service: str, name: str, messages: str = "") -> Rpc:
-    """``messages``: how those of the method are called, if not as itself."""
-    request, response = (getattr(pb, f"{messages or name}{end}") for end in ("Request", "Response"))
-    return Rpc(f"/etcdserverpb.{service}/{name}", request, response)
+def make_rpc_method(service: str, name: str, message_prefix: str = "") -> RpcMethod:
+    """``message_prefix``: how those of the method are called, if not as itself."""
+    request, response = (
+        getattr(pb, f"{message_prefix or name}{suffix}") for suffix in ("Request", "Response")
+    )
+    return RpcMethod(f"/etcdserverpb.{service}/{name}", request, response)
 
 
-RANGE = rpc_of("KV", "Range")
-PUT = rpc_of("KV", "Put")
-DELETE_RANGE = rpc_of("KV", "DeleteRange")
-TXN = rpc_of("KV", "Txn")
-COMPACT = rpc_of("KV", "Compact", "Compaction")
-LEASE_GRANT = rpc_of("Lease", "LeaseGrant")
-LEASE_REVOKE = rpc_of("Lease", "LeaseRevoke")
-LEASE_TTL = rpc_of("Lease", "LeaseTimeToLive")
-LEASE_LEASES = rpc_of("Lease", "LeaseLeases")
-HASH_KV = rpc_of("Maintenance", "HashKV")
-STATUS = rpc_of("Maintenance", "Status")
-DEFRAGMENT = rpc_of("Maintenance", "Defragment")
-ALARM = rpc_of("Maintenance", "Alarm")
-MEMBER_LIST = rpc_of("Cluster", "MemberList")
-MOVE_LEADER = rpc_of("Maintenance", "MoveLeader")
-DOWNGRADE = rpc_of("Maintenance", "Downgrade")
-HASH = rpc_of("Maintenance", "Hash")
-MEMBER_ADD = rpc_of("Cluster", "MemberAdd")
-MEMBER_REMOVE = rpc_of("Cluster", "MemberRemove")
-MEMBER_UPDATE = rpc_of("Cluster", "MemberUpdate")
-MEMBER_PROMOTE = rpc_of("Cluster", "MemberPromote")
-AUTH_ENABLE = rpc_of("Auth", "AuthEnable")
-AUTHENTICATE = rpc_of("Auth", "Authenticate")
-ROLE_ADD = rpc_of("Auth", "RoleAdd", "AuthRoleAdd")
-LOCK = Rpc("/v3lockpb.Lock/Lock", v3lockpb.LockRequest, v3lockpb.LockResponse)
-UNLOCK = Rpc("/v3lockpb.Lock/Unlock", v3lockpb.UnlockRequest, v3lockpb.UnlockResponse)
+RANGE = make_rpc_method("KV", "Range")
+PUT = make_rpc_method("KV", "Put")
+DELETE_RANGE = make_rpc_method("KV", "DeleteRange")
+TXN = make_rpc_method("KV", "Txn")
+COMPACT = make_rpc_method("KV", "Compact", "Compaction")
+LEASE_GRANT = make_rpc_method("Lease", "LeaseGrant")
+LEASE_REVOKE = make_rpc_method("Lease", "LeaseRevoke")
+LEASE_TTL = make_rpc_method("Lease", "LeaseTimeToLive")
+LEASE_LEASES = make_rpc_method("Lease", "LeaseLeases")
+HASH_KV = make_rpc_method("Maintenance", "HashKV")
+STATUS = make_rpc_method("Maintenance", "Status")
+DEFRAGMENT = make_rpc_method("Maintenance", "Defragment")
+ALARM = make_rpc_method("Maintenance", "Alarm")
+MEMBER_LIST = make_rpc_method("Cluster", "MemberList")
+MOVE_LEADER = make_rpc_method("Maintenance", "MoveLeader")
+DOWNGRADE = make_rpc_method("Maintenance", "Downgrade")
+HASH = make_rpc_method("Maintenance", "Hash")
+MEMBER_ADD = make_rpc_method("Cluster", "MemberAdd")
+MEMBER_REMOVE = make_rpc_method("Cluster", "MemberRemove")
+MEMBER_UPDATE = make_rpc_method("Cluster", "MemberUpdate")
+MEMBER_PROMOTE = make_rpc_method("Cluster", "MemberPromote")
+AUTH_ENABLE = make_rpc_method("Auth", "AuthEnable")
+AUTHENTICATE = make_rpc_method("Auth", "Authenticate")
+ROLE_ADD = make_rpc_method("Auth", "RoleAdd", "AuthRoleAdd")
+LOCK = RpcMethod("/v3lockpb.Lock/Lock", v3lockpb.LockRequest, v3lockpb.LockResponse)
+UNLOCK = RpcMethod("/v3lockpb.Lock/Unlock", v3lockpb.UnlockRequest, v3lockpb.UnlockResponse)
 
-BY_PATH = {each.path: each for each in tuple(globals().values()) if isinstance(each, Rpc)}
+METHODS_BY_PATH = {
+    method.path: method for method in tuple(globals().values()) if isinstance(method, RpcMethod)
+}
 WATCH_PATH = "/etcdserverpb.Watch/Watch"
 KEEP_ALIVE_PATH = "/etcdserverpb.Lease/LeaseKeepAlive"
 
 
-class RpcFailed(Exception):
+class RpcFailedError(Exception):
     """A call that the test expected to work gave this status."""
 
-    def __init__(self, reply: Reply) -> None:
+    def __init__(self, reply: RpcResult) -> None:
         super().__init__(f"{reply.code}: {reply.details}")
         self.reply = reply
 
 
-class Client:
+class GrpcClient:
     """One connection, by TLS if there are ``credentials``. Safe to use from several threads."""
 
     def __init__(self, endpoint: str, credentials: grpc.ChannelCredentials | None = None) -> None:
         self.endpoint = endpoint
         if credentials is None:
-            self._channel = grpc.insecure_channel(endpoint, options=_OPTIONS)
+            self._channel = grpc.insecure_channel(endpoint, options=_CHANNEL_OPTIONS)
         else:
-            self._channel = grpc.secure_channel(endpoint, credentials, options=_OPTIONS)
+            self._channel = grpc.secure_channel(endpoint, credentials, options=_CHANNEL_OPTIONS)
         self._calls: dict[str, Callable[..., bytes]] = {}
 
-    def wait_connected(self, timeout: float = 20.0) -> Client:
+    def wait_connected(self, timeout: float = 20.0) -> GrpcClient:
         """Any answer will do. (grpcio's own way leaves a thread that closing waits 0.2 s for.)"""
         check = self._channel.unary_unary(_HEALTH_PATH)
         try:
@@ -117,118 +121,127 @@ class Client:
                 raise
         return self
 
-    def raw(
+    def call_raw(
         self,
         path: str,
         request: bytes,
         *,
-        timeout: float = CALL_SECONDS,
+        timeout: float = CALL_TIMEOUT_SECONDS,
         metadata: Sequence[tuple[str, str]] = (),
-    ) -> Reply:
+    ) -> RpcResult:
         call = self._calls.get(path)
         if call is None:
             call = self._calls[path] = self._channel.unary_unary(path)
         try:
-            return Reply(call(request, timeout=timeout, metadata=metadata))
+            return RpcResult(call(request, timeout=timeout, metadata=metadata))
         except grpc.RpcError as error:
-            return Reply(b"", error.code().name, error.details() or "")
+            return RpcResult(b"", error.code().name, error.details() or "")
 
-    def at_once(
+    def call_concurrently(
         self, path: str, requests: Sequence[bytes], *, metadata: Sequence[tuple[str, str]] = ()
-    ) -> list[Reply]:
+    ) -> list[RpcResult]:
         """Make these calls at the same time. The replies are in the order of the requests."""
         call = self._channel.unary_unary(path)
-        sent = [call.future(one, timeout=CALL_SECONDS, metadata=metadata) for one in requests]
+        futures = [
+            call.future(request, timeout=CALL_TIMEOUT_SECONDS, metadata=metadata)
+            for request in requests
+        ]
         replies = []
-        for future in sent:
+        for future in futures:
             error = future.exception()
             replies.append(
-                Reply(b"", error.code().name, error.details() or "")
+                RpcResult(b"", error.code().name, error.details() or "")
                 if error
-                else Reply(future.result())
+                else RpcResult(future.result())
             )
         return replies
 
-    def call(self, rpc: Rpc, *, timeout: float = CALL_SECONDS, **fields: Any) -> Any:
+    def call(self, rpc: RpcMethod, *, timeout: float = CALL_TIMEOUT_SECONDS, **fields: Any) -> Any:
         """The parsed reply; RpcFailed on any other status than OK."""
-        reply = self.raw(rpc.path, rpc.request(**fields).SerializeToString(), timeout=timeout)
+        reply = self.call_raw(rpc.path, rpc.request(**fields).SerializeToString(), timeout=timeout)
         if not reply.ok:
-            raise RpcFailed(reply)
+            raise RpcFailedError(reply)
         return rpc.response.FromString(reply.body)
 
-    def collect(
+    def collect_stream(
         self,
         path: str,
         request: bytes,
         *,
-        timeout: float = CALL_SECONDS,
+        timeout: float = CALL_TIMEOUT_SECONDS,
         metadata: Sequence[tuple[str, str]] = (),
     ) -> list[bytes]:
         """All messages of a server stream."""
         return list(self._channel.unary_stream(path)(request, timeout=timeout, metadata=metadata))
 
-    def stream(self, path: str, *, metadata: Sequence[tuple[str, str]] = ()) -> Stream:
-        return Stream(self._channel, path, metadata)
+    def open_stream(self, path: str, *, metadata: Sequence[tuple[str, str]] = ()) -> BidiStream:
+        return BidiStream(self._channel, path, metadata)
 
-    def exchange(
+    def get_first_stream_response(
         self,
         path: str,
         request: bytes,
         *,
-        timeout: float = CALL_SECONDS,
+        timeout: float = CALL_TIMEOUT_SECONDS,
         metadata: Sequence[tuple[str, str]] = (),
-    ) -> Reply:
+    ) -> RpcResult:
         """The first message of a stream that answers one, or how the stream ended without."""
         call = self._channel.stream_stream(path)(
             iter((request,)), timeout=timeout, metadata=metadata
         )
         try:
-            return Reply(next(call))
+            return RpcResult(next(call))
         except StopIteration:
-            return Reply(b"")
+            return RpcResult(b"")
         except grpc.RpcError as error:
-            return Reply(b"", error.code().name, error.details() or "")
+            return RpcResult(b"", error.code().name, error.details() or "")
         finally:
             call.cancel()
 
     def close(self) -> None:
         self._channel.close()
 
-    def __enter__(self) -> Client:
+    def __enter__(self) -> GrpcClient:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
 
-class Stream:
+class BidiStream:
     """One bidirectional stream; a thread hands each message to ``on_message``."""
 
     def __init__(
         self, channel: grpc.Channel, path: str, metadata: Sequence[tuple[str, str]]
     ) -> None:
         self._requests: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
-        self._call = channel.stream_stream(path)(self._outgoing(), metadata=metadata)
+        self._call = channel.stream_stream(path)(self._iter_requests(), metadata=metadata)
         self._thread: threading.Thread | None = None
-        self.status: Reply | None = None
+        self.status: RpcResult | None = None
 
-    def _outgoing(self) -> Iterator[bytes]:
+    def _iter_requests(self) -> Iterator[bytes]:
         while (request := self._requests.get()) is not None:
             yield request
 
-    def start(self, on_message: Callable[[bytes], None], on_end: Callable[[Reply], None]) -> Stream:
+    def start(
+        self, on_message: Callable[[bytes], None], on_end: Callable[[RpcResult], None]
+    ) -> BidiStream:
         """Read in the background until the stream ends; both callbacks run on that thread."""
-        self._thread = threading.Thread(target=self._read, args=(on_message, on_end), daemon=True)
+        self._thread = threading.Thread(
+            target=self._read_responses, args=(on_message, on_end), daemon=True
+        )
         self._thread.start()
         return self
 
-    def _read(self, on_message: Callable[[bytes], None], on_end: Callable[[Reply], None]) -> None:
+    def _read_responses(
+        self, on_message: Callable[[bytes], None], on_end: Callable[[RpcResult], None]
+    ) -> None:
         try:
             for message in self._call:
                 on_message(message)
-            self.status = Reply(b"")
+            self.status = RpcResult(b"")
         except grpc.RpcError as error:
-            self.status = Reply(b"", error.code().name, error.details() or "")
+            self.status = RpcResult(b"", error.code().name, error.details() or "")
         on_end(self.status)
 
     def send(self, request: bytes) -> None:

@@ -7,23 +7,23 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from kvorum.member.backend import Backend
-from kvorum.member.backend.committer import Batches
-from kvorum.member.backend.database import Sizes
+from kvorum.member.backend.committer import CommitBatches
+from kvorum.member.backend.database import DatabaseSizes
 
 
 @contextmanager
-def stalled(backend: Backend) -> Iterator[None]:
+def stall_commits(backend: Backend) -> Iterator[None]:
     """No commit that begins meanwhile ends before this does."""
     database = backend.database
-    write, works = database.write, threading.Event()
+    write, released = database.write, threading.Event()
 
-    def waiting(batches: Batches) -> Sizes:
-        works.wait()
+    def blocking_write(batches: CommitBatches) -> DatabaseSizes:
+        released.wait()
         return write(batches)
 
-    database.write = waiting  # type: ignore[method-assign, assignment]
+    database.write = blocking_write  # type: ignore[method-assign, assignment]
     try:
         yield
     finally:
-        works.set()
+        released.set()
         database.write = write  # type: ignore[method-assign]

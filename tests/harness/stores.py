@@ -11,42 +11,46 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.binaries import Binaries
-from tests.harness.member import Member, MemberFactory
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.member import MemberFactory, MemberProcess
 
 # With shorter intervals each of them keeps a processor busy for 2 % of the time, in which it mostly
 # waits. With longer ones, leases would live longer than the tests ask for.
-_FLAGS = ["--heartbeat-interval=50", "--election-timeout=500", "--unsafe-no-fsync"]
+_SERVER_FLAGS = ["--heartbeat-interval=50", "--election-timeout=500", "--unsafe-no-fsync"]
 
 
 @pytest.fixture(scope="module")
-def store_factory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemberFactory]:
-    folder = tmp_path_factory.mktemp("stores")
-    factory = MemberFactory(folder)
+def shared_server_factory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemberFactory]:
+    directory = tmp_path_factory.mktemp("stores")
+    factory = MemberFactory(directory)
     yield factory
     factory.close()
 
 
 @pytest.fixture(scope="module")
-def store_of_ours(store_factory: MemberFactory, kvorum: Path) -> Member:
-    return store_factory(kvorum, flags=_FLAGS).start()
+def shared_server_kvorum(shared_server_factory: MemberFactory, kvorum: Path) -> MemberProcess:
+    return shared_server_factory(kvorum, flags=_SERVER_FLAGS).start()
 
 
 @pytest.fixture(scope="module")
-def store_of_etcd35(store_factory: MemberFactory, reference: Binaries) -> Member:
-    return store_factory(reference.etcd, flags=_FLAGS).start()
+def shared_server_etcd35(
+    shared_server_factory: MemberFactory, etcd35: EtcdBinaries
+) -> MemberProcess:
+    return shared_server_factory(etcd35.etcd, flags=_SERVER_FLAGS).start()
 
 
 @pytest.fixture(scope="module")
-def store_of_etcd37(store_factory: MemberFactory, new_etcd: Path) -> Member:
-    return store_factory(new_etcd, flags=_FLAGS).start()
+def shared_server_etcd37(
+    shared_server_factory: MemberFactory, etcd37_binary: Path
+) -> MemberProcess:
+    return shared_server_factory(etcd37_binary, flags=_SERVER_FLAGS).start()
 
 
-_OTHERS = [pytest.param(name, marks=pytest.mark.etcd) for name in ("etcd35", "etcd37")]
+_ETCD_PARAMS = [pytest.param(name, marks=pytest.mark.etcd) for name in ("etcd35", "etcd37")]
 
 
-@pytest.fixture(params=["ours", *_OTHERS])
-def store(request: pytest.FixtureRequest) -> Member:
+@pytest.fixture(params=["ours", *_ETCD_PARAMS])
+def store(request: pytest.FixtureRequest) -> MemberProcess:
     """Each of the three in turn."""
-    found: Member = request.getfixturevalue(f"store_of_{request.param}")
-    return found
+    member: MemberProcess = request.getfixturevalue(f"store_of_{request.param}")
+    return member

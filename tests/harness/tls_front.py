@@ -21,82 +21,88 @@ from typing import Any, Final
 import pytest
 
 WITH_TLS: Final = os.environ.get("KVORUM_TLS") == "1"
-_DOMAIN: Final = "ports.test"
+_SNI_DOMAIN: Final = "ports.test"
 
 
 @contextmanager
-def encrypting(folder: Path) -> Iterator[None]:
+def force_client_tls(directory: Path) -> Iterator[None]:
     """Encrypt all connections that the client would open without TLS."""
-    from tests.harness.certificates import Authority
+    from tests.harness.certificates import CertificateAuthority
 
-    authority = Authority(folder)
-    pair = authority.issue("front", [f"*.{_DOMAIN}"])
+    ca = CertificateAuthority(directory)
+    pair = ca.issue("front", [f"*.{_SNI_DOMAIN}"])
     with socket.create_server(("127.0.0.1", 0), backlog=1024) as listener:
         port = listener.getsockname()[1]
         command = [sys.executable, "-P", __file__, pair.cert, pair.key]
-        front = subprocess.Popen(command, stdin=listener)
+        proxy = subprocess.Popen(command, stdin=listener)
     try:
         with pytest.MonkeyPatch.context() as patch:
-            _redirect(patch, port, authority.ca)
+            _redirect_connections(patch, port, ca.ca_file)
             yield
     finally:
-        front.kill()
-        front.wait()
+        proxy.kill()
+        proxy.wait()
 
 
-def _redirect(patch: pytest.MonkeyPatch, port: int, ca: str) -> None:
+def _redirect_connections(patch: pytest.MonkeyPatch, port: int, ca: str) -> None:
     from kvorum.client.blocking import line
-    from kvorum.client.credentials import FreshCredentials
+    from kvorum.client.credentials import ReloadingCredentials
     from kvorum.common.net.dialer import Dialer
-    from kvorum.common.net.tls.rules import Rules
+    from kvorum.common.net.tls.rules import TlsConfig
     from kvorum.common.net.urls import URL
 
-    front, connect, dial = URL("https", f"127.0.0.1:{port}"), line._connect, Dialer.connect
+    proxy_url, connect, dial = URL("https", f"127.0.0.1:{port}"), line._open_socket, Dialer.connect
 
     @cache
-    def credentials(target: int) -> FreshCredentials:
-        return FreshCredentials(Rules(ca_file=ca, server_name=f"p{target}.{_DOMAIN}"))
+    def get_credentials(target_port: int) -> ReloadingCredentials:
+        return ReloadingCredentials(
+            TlsConfig(ca_file=ca, server_name=f"p{target_port}.{_SNI_DOMAIN}")
+        )
 
-    def is_plain(url: URL) -> bool:
+    def should_redirect(url: URL) -> bool:
         """Closed ports are left alone, so that their errors stay the same."""
         if (url.scheme, url.host) != ("http", "127.0.0.1"):
             return False
         listening = f"0100007F:{url.port:04X} 00000000:0000 0A"
         return listening in Path("/proc/net/tcp").read_text()
 
-    def blocking(url: URL, given: Any, until: float) -> socket.socket:
-        if is_plain(url):
-            url, given = front, credentials(url.port)
-        return connect(url, given, until)
+    def connect_blocking(url: URL, creds: Any, deadline: float) -> socket.socket:
+        if should_redirect(url):
+            url, creds = proxy_url, get_credentials(url.port)
+        return connect(url, creds, deadline)
 
-    async def in_a_loop(dialer: Dialer, url: URL, make: Any) -> Any:
-        if is_plain(url):
-            dialer, url = Dialer(credentials(url.port)), front
-        return await dial(dialer, url, make)
+    async def connect_async(dialer: Dialer, url: URL, protocol_factory: Any) -> Any:
+        if should_redirect(url):
+            dialer, url = Dialer(get_credentials(url.port)), proxy_url
+        return await dial(dialer, url, protocol_factory)
 
-    patch.setattr(line, "_connect", blocking)
-    patch.setattr(Dialer, "connect", in_a_loop)
+    patch.setattr(line, "_open_socket", connect_blocking)
+    patch.setattr(Dialer, "connect", connect_async)
 
 
-async def _serve(cert: str, key: str) -> None:
-    def note(connection: Any, name: str, _: object) -> None:
+async def _run_tls_proxy(cert: str, key: str) -> None:
+    def on_server_name(connection: Any, name: str, _: object) -> None:
         connection.target = int(name.partition(".")[0][1:])
 
-    async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def forward_connection(
+        reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
         with suppress(OSError):
-            target = writer.get_extra_info("ssl_object").target
-            responses, requests = await asyncio.open_connection("127.0.0.1", target)
-            await asyncio.gather(_copy(reader, requests), _copy(responses, writer))
+            target_port = writer.get_extra_info("ssl_object").target
+            responses, requests = await asyncio.open_connection("127.0.0.1", target_port)
+            await asyncio.gather(_copy_stream(reader, requests), _copy_stream(responses, writer))
         writer.close()
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(cert, key)
-    context.sni_callback = note
-    server = await asyncio.start_server(forward, sock=socket.socket(fileno=0), ssl=context)
+    context.sni_callback = on_server_name
+    server = await asyncio.start_server(
+        forward_connection, sock=socket.socket(fileno=0), ssl=context
+    )
     await server.serve_forever()
 
 
-async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _copy_stream(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     with suppress(OSError):
         while data := await reader.read(1 << 16):
             writer.write(data)
@@ -105,4 +111,4 @@ async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 
 if __name__ == "__main__":
-    asyncio.run(_serve(*sys.argv[1:]))
+    asyncio.run(_run_tls_proxy(*sys.argv[1:]))

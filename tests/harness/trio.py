@@ -10,74 +10,76 @@ from typing import Any
 
 from kvorum.common.config import ServerConfig, parse_urls
 from kvorum.embed import Member
-from tests.harness.embedded import Client, config_of
-from tests.harness.loops import until
+from tests.harness.embedded import MemberClient, make_member_config
+from tests.harness.loops import poll_until
 from tests.harness.ports import free_port
 
-QUICK = {"heartbeat_interval": 20, "election_timeout": 200}
+FAST_ELECTION_SETTINGS = {"heartbeat_interval": 20, "election_timeout": 200}
 
 
-class Trio:
+class ThreeMemberCluster:
     """Members a, b and c, and a client of each."""
 
-    def __init__(self, folder: Path, settings: dict[str, Any]) -> None:
-        self._urls = {name: f"http://127.0.0.1:{free_port()}" for name in "abc"}
-        self._folder = folder
-        self._settings = QUICK | settings
-        self.configs = {name: self._config(name) for name in "abc"}
+    def __init__(self, directory: Path, settings: dict[str, Any]) -> None:
+        self._peer_urls = {name: f"http://127.0.0.1:{free_port()}" for name in "abc"}
+        self._directory = directory
+        self._settings = FAST_ELECTION_SETTINGS | settings
+        self.configs = {name: self._make_config(name) for name in "abc"}
         self.members: dict[str, Member] = {}
-        self.clients = {name: Client(config) for name, config in self.configs.items()}
+        self.clients = {name: MemberClient(config) for name, config in self.configs.items()}
 
-    def _config(self, name: str, **changed: Any) -> ServerConfig:
-        url = parse_urls(self._urls[name])
-        return config_of(
-            self._folder / name,
+    def _make_config(self, name: str, **overrides: Any) -> ServerConfig:
+        url = parse_urls(self._peer_urls[name])
+        return make_member_config(
+            self._directory / name,
             name=name,
             listen_peer_urls=url,
             initial_advertise_peer_urls=url,
-            initial_cluster=",".join(f"{n}={u}" for n, u in self._urls.items()),
-            **self._settings | changed,
+            initial_cluster=",".join(f"{n}={u}" for n, u in self._peer_urls.items()),
+            **self._settings | overrides,
         )
 
-    def change(self, name: str, **settings: Any) -> None:
+    def update_config(self, name: str, **settings: Any) -> None:
         """Other settings for the next start; the port for clients stays."""
-        clients = self.configs[name].listen_client_urls
-        self.configs[name] = self._config(
-            name, listen_client_urls=clients, advertise_client_urls=clients, **settings
+        client_urls = self.configs[name].listen_client_urls
+        self.configs[name] = self._make_config(
+            name, listen_client_urls=client_urls, advertise_client_urls=client_urls, **settings
         )
 
     async def start(self, *names: str) -> None:
-        made = {name: Member(self.configs[name]) for name in names}
-        await asyncio.gather(*(member.start() for member in made.values()))
-        self.members |= made
+        members = {name: Member(self.configs[name]) for name in names}
+        await asyncio.gather(*(member.start() for member in members.values()))
+        self.members |= members
 
     async def stop(self, *names: str) -> None:
         for name in names:
             await self.members.pop(name).stop()
 
-    def leader(self) -> str:
+    def leader_name(self) -> str:
         return next(n for n, m in self.members.items() if m.server.consensus.raft.is_leader)
 
-    def follower(self) -> str:
+    def follower_name(self) -> str:
         return next(n for n, m in self.members.items() if not m.server.consensus.raft.is_leader)
 
-    def id(self, name: str) -> int:
+    def member_id(self, name: str) -> int:
         return self.members[name].server.id
 
-    async def agree(self) -> None:
+    async def wait_for_same_applied_index(self) -> None:
         """Wait until all have applied the same entries."""
-        await until(
+        await poll_until(
             lambda: len({m.server.consensus.applier.index for m in self.members.values()}) == 1
         )
 
 
 @asynccontextmanager
-async def trio(folder: Path, **settings: Any) -> AsyncIterator[Trio]:
-    three = Trio(folder, settings)
+async def run_three_member_cluster(
+    directory: Path, **settings: Any
+) -> AsyncIterator[ThreeMemberCluster]:
+    cluster = ThreeMemberCluster(directory, settings)
     try:
-        await three.start(*"abc")
-        yield three
+        await cluster.start(*"abc")
+        yield cluster
     finally:
-        for client in three.clients.values():
+        for client in cluster.clients.values():
             await client.close()
-        await three.stop(*list(three.members))
+        await cluster.stop(*list(cluster.members))

@@ -22,96 +22,98 @@ import socket
 import sys
 from typing import Any
 
-_PACKET = 65536
-_AT_ONCE = 64
-_UNDER_WAY = 20_000
+_MAX_PACKET_BYTES = 65536
+_MAX_PACKETS_PER_READ = 64
+_MAX_DELAYED_PACKETS = 20_000
 """Packets that are delayed; what is more is lost, as in a real queue."""
 
 
-class Switch:
+class PacketSwitch:
     """Hosts by number; each has a device, and an address by which packets find it."""
 
-    def __init__(self, devices: list[int], addresses: list[str], chance: random.Random) -> None:
+    def __init__(self, devices: list[int], addresses: list[str], rng: random.Random) -> None:
         self._devices = devices
-        self._numbers = {socket.inet_aton(each): n for n, each in enumerate(addresses)}
-        self._chance = chance
+        self._host_by_address = {
+            socket.inet_aton(address): n for n, address in enumerate(addresses)
+        }
+        self._rng = rng
         self._cut: set[tuple[int, int]] = set()
         self._closed: set[tuple[int, int]] = set()
         self._delay = (0.0, 0.0)
         self._loss = 0.0
-        self._waiting: list[tuple[float, int, int, bytes]] = []
-        self._count = 0
+        self._delayed: list[tuple[float, int, int, bytes]] = []
+        self._sequence = 0
         self._timer: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
-        for number, device in enumerate(devices):
-            self._loop.add_reader(device, self._readable, number)
+        for index, device in enumerate(devices):
+            self._loop.add_reader(device, self._on_readable, index)
 
-    def change(self, state: dict[str, Any]) -> None:
+    def set_faults(self, state: dict[str, Any]) -> None:
         self._cut = {(source, target) for source, target in state["cut"]}
         self._closed = {(source, target) for source, target in state["closed"]}
-        least, most = state["delay"]
-        self._delay = (float(least), float(most))
+        min_delay, max_delay = state["delay"]
+        self._delay = (float(min_delay), float(max_delay))
         self._loss = float(state["loss"])
 
-    def _readable(self, source: int) -> None:
-        for _ in range(_AT_ONCE):
+    def _on_readable(self, source: int) -> None:
+        for _ in range(_MAX_PACKETS_PER_READ):
             try:
-                packet = os.read(self._devices[source], _PACKET)
+                packet = os.read(self._devices[source], _MAX_PACKET_BYTES)
             except BlockingIOError:
                 return
-            target = self._numbers.get(packet[16:20]) if packet[0] >> 4 == 4 else None
+            target = self._host_by_address.get(packet[16:20]) if packet[0] >> 4 == 4 else None
             if target is not None:
-                self._carry(source, target, packet)
+                self._forward_packet(source, target, packet)
 
-    def _carry(self, source: int, target: int, packet: bytes) -> None:
-        if (source, target) in self._cut or self._chance.random() < self._loss:
+    def _forward_packet(self, source: int, target: int, packet: bytes) -> None:
+        if (source, target) in self._cut or self._rng.random() < self._loss:
             return
-        if (source, target) in self._closed and _begins_connection(packet):
+        if (source, target) in self._closed and _is_tcp_syn(packet):
             return
         if not self._delay[1]:
-            self._deliver(target, packet)
-        elif len(self._waiting) < _UNDER_WAY:
-            due = self._loop.time() + self._chance.uniform(*self._delay)
-            self._count += 1
-            heapq.heappush(self._waiting, (due, self._count, target, packet))
-            self._arm()
+            self._deliver_packet(target, packet)
+        elif len(self._delayed) < _MAX_DELAYED_PACKETS:
+            due = self._loop.time() + self._rng.uniform(*self._delay)
+            self._sequence += 1
+            heapq.heappush(self._delayed, (due, self._sequence, target, packet))
+            self._arm_timer()
 
-    def _arm(self) -> None:
+    def _arm_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._loop.call_at(self._waiting[0][0], self._due)
+        self._timer = self._loop.call_at(self._delayed[0][0], self._deliver_due_packets)
 
-    def _due(self) -> None:
+    def _deliver_due_packets(self) -> None:
         self._timer = None
         now = self._loop.time()
-        while self._waiting and self._waiting[0][0] <= now:
-            _, _, target, packet = heapq.heappop(self._waiting)
-            self._deliver(target, packet)
-        if self._waiting:
-            self._arm()
+        while self._delayed and self._delayed[0][0] <= now:
+            _, _, target, packet = heapq.heappop(self._delayed)
+            self._deliver_packet(target, packet)
+        if self._delayed:
+            self._arm_timer()
 
-    def _deliver(self, target: int, packet: bytes) -> None:
+    def _deliver_packet(self, target: int, packet: bytes) -> None:
         with contextlib.suppress(OSError):  # the device is down or full: the packet is lost
             os.write(self._devices[target], packet)
 
 
-def _begins_connection(packet: bytes) -> bool:
+def _is_tcp_syn(packet: bytes) -> bool:
     """Whether it is TCP's first packet: with SYN, and without ACK."""
-    header = 4 * (packet[0] & 0x0F)
-    return packet[9] == socket.IPPROTO_TCP and packet[header + 13] & 0x12 == 0x02
+    header_length = 4 * (packet[0] & 0x0F)
+    return packet[9] == socket.IPPROTO_TCP and packet[header_length + 13] & 0x12 == 0x02
 
 
-async def main(words: list[str]) -> None:
-    devices = [int(word) for word in words[::2]]
+async def main(args: list[str]) -> None:
+    devices = [int(arg) for arg in args[::2]]
     for device in devices:
         os.set_blocking(device, False)
-    switch = Switch(devices, words[1::2], random.Random(os.environ.get("KVORUM_TEST_SEED")))
+    switch = PacketSwitch(devices, args[1::2], random.Random(os.environ.get("KVORUM_TEST_SEED")))
     reader = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(
         lambda: asyncio.StreamReaderProtocol(reader), sys.stdin
     )
     while line := await reader.readline():
-        switch.change(json.loads(line))
+        switch.set_faults(json.loads(line))
         print("ok", flush=True)
 
 

@@ -7,28 +7,28 @@ import sys
 from types import FrameType
 from typing import Final
 
-MOST_CALLS: Final = 150_000
+MAX_CALLS_PER_ITERATION: Final = 150_000
 """In one turn of the loop. Half a second has some millions of them."""
 
 
-class Turns:
+class LoopIterationCounter:
     """Counts the turns of the running loop, and the calls in each."""
 
     def __init__(self) -> None:
-        self.number = self.busiest = self._calls = 0
+        self.iterations = self.max_calls = self._calls = 0
         self._loop = asyncio.get_running_loop()
-        self._next = self._loop.call_soon(self._turn)
-        sys.setprofile(self._called)
+        self._handle = self._loop.call_soon(self._on_iteration)
+        sys.setprofile(self._on_profile_event)
 
-    def _called(self, frame: FrameType, event: str, argument: object) -> None:
+    def _on_profile_event(self, frame: FrameType, event: str, argument: object) -> None:
         self._calls += 1
 
-    def _turn(self) -> None:
-        self.number += 1
-        self.busiest = max(self.busiest, self._calls)
+    def _on_iteration(self) -> None:
+        self.iterations += 1
+        self.max_calls = max(self.max_calls, self._calls)
         self._calls = 0
-        self._next = self._loop.call_soon(self._turn)
+        self._handle = self._loop.call_soon(self._on_iteration)
 
     def stop(self) -> None:
         sys.setprofile(None)
-        self._next.cancel()
+        self._handle.cancel()

@@ -11,71 +11,77 @@ from typing import Any
 from kvorum.common.pb import authpb
 from kvorum.embed import Member
 from kvorum.member.api.methods import METHODS
-from tests.e2e.auth.cases import BOTH, GRANTS, PASSWORD
-from tests.harness.embedded import Client, config_of, member_on
-from tests.harness.rpc import Rpc
+from tests.e2e.auth.cases import PASSWORD, READWRITE, USER_PERMISSIONS
+from tests.harness.embedded import MemberClient, make_member_config, run_member_with_config
+from tests.harness.rpc import RpcMethod
 
-SETTINGS = {"bcrypt_cost": 4}
+FAST_AUTH_SETTINGS = {"bcrypt_cost": 4}
 
 
-def auth(name: str) -> Rpc:
+def auth_rpc(name: str) -> RpcMethod:
     """A method of the Auth service."""
     rpc = METHODS[f"/etcdserverpb.Auth/{name}"]
-    return Rpc(rpc.path, rpc.request, rpc.response)
+    return RpcMethod(rpc.path, rpc.request, rpc.response)
 
 
 @dataclass(slots=True)
-class Site:
-    """``root`` is a client of root's, ``nobody`` one without a token."""
+class AuthEnabledMember:
+    """``root`` is a client of root's, ``anonymous`` one without a token."""
 
     member: Member
-    nobody: Client
-    root: Client
-    clients: list[Client] = field(default_factory=list)
+    anonymous: MemberClient
+    root: MemberClient
+    clients: list[MemberClient] = field(default_factory=list)
 
     async def add_user(self, name: str, *grants: tuple[Any, bytes, bytes]) -> None:
         """A user with a role of the same name, which has these permissions."""
-        await self.root.call(auth("UserAdd"), name=name, password=PASSWORD)
-        await self.root.call(auth("RoleAdd"), name=name)
+        await self.root.call(auth_rpc("UserAdd"), name=name, password=PASSWORD)
+        await self.root.call(auth_rpc("RoleAdd"), name=name)
         for grant in grants:
-            await self.grant(name, *grant)
-        await self.root.call(auth("UserGrantRole"), user=name, role=name)
+            await self.grant_permission(name, *grant)
+        await self.root.call(auth_rpc("UserGrantRole"), user=name, role=name)
 
-    async def grant(self, role: str, kind: Any, key: bytes, end: bytes = b"") -> None:
-        permission = authpb.Permission(permType=kind, key=key, range_end=end)
-        await self.root.call(auth("RoleGrantPermission"), name=role, perm=permission)
+    async def grant_permission(
+        self, role: str, perm_type: Any, key: bytes, end: bytes = b""
+    ) -> None:
+        permission = authpb.Permission(permType=perm_type, key=key, range_end=end)
+        await self.root.call(auth_rpc("RoleGrantPermission"), name=role, perm=permission)
 
-    async def token(self, name: str, password: str = PASSWORD) -> str:
-        answer = await self.nobody.call(auth("Authenticate"), name=name, password=password)
-        return str(answer.token)
+    async def get_token(self, name: str, password: str = PASSWORD) -> str:
+        response = await self.anonymous.call(auth_rpc("Authenticate"), name=name, password=password)
+        return str(response.token)
 
-    async def client(self, name: str) -> Client:
+    async def login(self, name: str) -> MemberClient:
         """A client of a user, who has logged in."""
-        return self.with_token(await self.token(name))
+        return self.client_with_token(await self.get_token(name))
 
-    def with_token(self, token: str) -> Client:
-        self.clients.append(self.nobody.another(token))
+    def client_with_token(self, token: str) -> MemberClient:
+        self.clients.append(self.anonymous.new_connection(token))
         return self.clients[-1]
 
 
 @asynccontextmanager
-async def checking_users(folder: Path, **settings: Any) -> AsyncIterator[Site]:
+async def run_member_with_auth(
+    directory: Path, **settings: Any
+) -> AsyncIterator[AuthEnabledMember]:
     """A member with the users of `cases`, who are checked."""
-    async with member_on(config_of(folder, **SETTINGS | settings)) as (member, client):
-        site = Site(member, client, client)
-        await site.add_user("root")
-        await client.call(auth("UserGrantRole"), user="root", role="root")
-        await client.call(auth("AuthEnable"))
-        site.root = await site.client("root")
-        for name, grant in GRANTS.items():
-            await site.add_user(name, grant)
-        await site.add_user("roleless")
+    async with run_member_with_config(
+        make_member_config(directory, **FAST_AUTH_SETTINGS | settings)
+    ) as (member, client):
+        server = AuthEnabledMember(member, client, client)
+        await server.add_user("root")
+        await client.call(auth_rpc("UserGrantRole"), user="root", role="root")
+        await client.call(auth_rpc("AuthEnable"))
+        server.root = await server.login("root")
+        for name, grant in USER_PERMISSIONS.items():
+            await server.add_user(name, grant)
+        await server.add_user("roleless")
         try:
-            yield site
+            yield server
         finally:
-            for each in site.clients:
-                await each.close()
+            for user_client in server.clients:
+                await user_client.close()
 
 
-ALL = (BOTH, b"\0", b"\0")
+FULL_ACCESS = (READWRITE, b"\0", b"\0")
 """Everything, by a permission and not by the role root."""

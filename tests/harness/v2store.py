@@ -9,21 +9,21 @@ from kvorum.common.types import MemberID
 from kvorum.member.membership import ClusterMember
 
 
-class Stored(NamedTuple):
+class V2StoreContents(NamedTuple):
     members: list[ClusterMember]
     removed: list[int]
     version: str
 
 
-def read_store(data: bytes) -> Stored:
-    zero = json.loads(data)["Root"]["Children"]["0"]["Children"]
-    removed = zero.get("removed_members", {"Children": {}})["Children"]
-    version = zero.get("version", {"Value": ""})["Value"]
-    members = [_member(*item) for item in zero["members"]["Children"].items()]
-    return Stored(members, [int(name, 16) for name in removed], version)
+def parse_v2_store(data: bytes) -> V2StoreContents:
+    cluster_node = json.loads(data)["Root"]["Children"]["0"]["Children"]
+    removed = cluster_node.get("removed_members", {"Children": {}})["Children"]
+    version = cluster_node.get("version", {"Value": ""})["Value"]
+    members = [_parse_member(*item) for item in cluster_node["members"]["Children"].items()]
+    return V2StoreContents(members, [int(name, 16) for name in removed], version)
 
 
-def _member(name: str, node: dict[str, Any]) -> ClusterMember:
+def _parse_member(name: str, node: dict[str, Any]) -> ClusterMember:
     fields = {key: json.loads(leaf["Value"]) for key, leaf in node["Children"].items()}
     raft, published = fields["raftAttributes"], fields.get("attributes", {})
     return ClusterMember(

@@ -11,188 +11,190 @@ from pathlib import Path
 
 from kvorum.common.pb import raftpb
 from tests.harness.wait import wait_for
-from tests.harness.walfile import ENTRY, Frame, make_frame, read_frames
+from tests.harness.walfile import ENTRY, WalFrame, encode_wal_frame, read_wal_frames
 
-Damager = Callable[["LogFile"], None]
+CorruptionFunction = Callable[["WalSegmentEditor"], None]
 
 
-class LogFile:
+class WalSegmentEditor:
     """The last segment of a copied folder, and where its records lie."""
 
     def __init__(self, path: Path, rng: random.Random) -> None:
         self.path = path
         self.rng = rng
-        self.frames = read_frames(path)
+        self.frames = read_wal_frames(path)
 
     @property
-    def end(self) -> int:
+    def end_offset(self) -> int:
         return self.frames[-1].end
 
-    def entries(self) -> list[Frame]:
+    def get_entry_frames(self) -> list[WalFrame]:
         """Entry records with a payload, beyond the first few of the member's own start."""
         return [frame for frame in self.frames if frame.kind == ENTRY and len(frame.data) > 20][8:]
 
-    def write(self, at: int, data: bytes) -> None:
+    def write(self, offset: int, data: bytes) -> None:
         with self.path.open("r+b") as file:
-            file.seek(at)
+            file.seek(offset)
             file.write(data)
 
-    def flip(self, at: int) -> None:
+    def flip_bit(self, offset: int) -> None:
         with self.path.open("r+b") as file:
-            file.seek(at)
+            file.seek(offset)
             byte = file.read(1)[0]
-            file.seek(at)
+            file.seek(offset)
             file.write(bytes([byte ^ 0x20]))
 
-    def cut(self, size: int) -> None:
+    def truncate(self, size: int) -> None:
         with self.path.open("r+b") as file:
             file.truncate(size)
 
-    def next_frame(self, size: int = 100) -> bytes:
+    def make_next_frame(self, size: int = 100) -> bytes:
         """A sound frame that could come next: an entry that was never committed."""
-        last = raftpb.Entry.FromString(self.entries()[-1].data)
+        last = raftpb.Entry.FromString(self.get_entry_frames()[-1].data)
         entry = raftpb.Entry(Term=last.Term, Index=last.Index + 1, Data=b"x" * size)
-        return make_frame(self.frames[-1].crc, ENTRY, entry.SerializeToString())
+        return encode_wal_frame(self.frames[-1].crc, ENTRY, entry.SerializeToString())
 
 
 @dataclass(frozen=True, slots=True)
-class Damage:
-    """``keeps``: nothing acknowledged is touched, so a server that serves must have it all."""
+class WalCorruption:
+    """``preserves_data``: nothing acknowledged is touched, so a server that serves must have it all."""
 
     name: str
-    do: Damager
-    keeps: bool = False
+    apply: CorruptionFunction
+    preserves_data: bool = False
 
 
-def torn_length_word(log: LogFile) -> None:
-    log.write(log.end, log.next_frame()[:5])
+def append_torn_length_field(log: WalSegmentEditor) -> None:
+    log.write(log.end_offset, log.make_next_frame()[:5])
 
 
-def torn_record(log: LogFile) -> None:
+def append_torn_record(log: WalSegmentEditor) -> None:
     """Cut off where a sector ends: a disk writes sectors whole. Cut within one, a record would be
     taken for torn or for corrupt by where its end happens to lie, which differs between the logs
     that are compared."""
-    rest_of_sector = -log.end % 512
-    log.write(log.end, log.next_frame(1200)[: rest_of_sector + 512])
+    rest_of_sector = -log.end_offset % 512
+    log.write(log.end_offset, log.make_next_frame(1200)[: rest_of_sector + 512])
 
 
-def torn_large_record(log: LogFile) -> None:
+def append_torn_large_record(log: WalSegmentEditor) -> None:
     """Several sectors long; the later ones never reached the disk."""
-    log.write(log.end, log.next_frame(4000)[:1500])
+    log.write(log.end_offset, log.make_next_frame(4000)[:1500])
 
 
-def torn_in_the_middle(log: LogFile) -> None:
+def append_record_with_missing_sector(log: WalSegmentEditor) -> None:
     """A sector within the record is missing, those around it are there."""
-    frame = bytearray(log.next_frame(4000))
-    hole = -log.end % 512 + 1024
+    frame = bytearray(log.make_next_frame(4000))
+    hole = -log.end_offset % 512 + 1024
     frame[hole : hole + 512] = bytes(512)
-    log.write(log.end, bytes(frame))
+    log.write(log.end_offset, bytes(frame))
 
 
-def torn_at_the_file_end(log: LogFile) -> None:
-    log.cut(log.end)
-    log.write(log.end, log.next_frame()[:40])
+def append_torn_record_at_eof(log: WalSegmentEditor) -> None:
+    log.truncate(log.end_offset)
+    log.write(log.end_offset, log.make_next_frame()[:40])
 
 
-def file_cut_after_the_last_record(log: LogFile) -> None:
-    log.cut(log.end)
+def truncate_after_last_record(log: WalSegmentEditor) -> None:
+    log.truncate(log.end_offset)
 
 
-def junk_after_a_gap(log: LogFile) -> None:
-    log.write(log.end + 64, log.rng.randbytes(200))
+def append_junk_after_gap(log: WalSegmentEditor) -> None:
+    log.write(log.end_offset + 64, log.rng.randbytes(200))
 
 
-def wrong_crc_at_the_end(log: LogFile) -> None:
-    frame = bytearray(log.next_frame())
+def append_record_with_bad_crc(log: WalSegmentEditor) -> None:
+    frame = bytearray(log.make_next_frame())
     frame[-20] ^= 0x20
-    log.write(log.end, bytes(frame))
+    log.write(log.end_offset, bytes(frame))
 
 
-def junk_length_word(log: LogFile) -> None:
-    log.write(log.end, b"\x01\x02\x03\x04\x05\x06\x07\x00" + b"\xaa" * 64)
+def append_junk_length_field(log: WalSegmentEditor) -> None:
+    log.write(log.end_offset, b"\x01\x02\x03\x04\x05\x06\x07\x00" + b"\xaa" * 64)
 
 
-def flip_in_the_last_entry(log: LogFile) -> None:
-    frame = log.entries()[-1]
-    log.flip(frame.end - 16)
+def flip_bit_in_last_entry(log: WalSegmentEditor) -> None:
+    frame = log.get_entry_frames()[-1]
+    log.flip_bit(frame.end - 16)
 
 
-def flip_in_the_middle(log: LogFile) -> None:
-    entries = log.entries()
+def flip_bit_in_middle_entry(log: WalSegmentEditor) -> None:
+    entries = log.get_entry_frames()
     frame = entries[len(entries) // 2]
-    log.flip(frame.end - 16)
+    log.flip_bit(frame.end - 16)
 
 
-def garble_the_middle(log: LogFile) -> None:
-    entries = log.entries()
+def garble_middle_entry(log: WalSegmentEditor) -> None:
+    entries = log.get_entry_frames()
     frame = entries[len(entries) // 2]
     log.write(frame.start + 8, b"\xa5" * 120)
 
 
-def cut_inside_the_last_entry(log: LogFile) -> None:
-    frame = log.entries()[-1]
-    log.cut(frame.start + 20)
+def truncate_inside_last_entry(log: WalSegmentEditor) -> None:
+    frame = log.get_entry_frames()[-1]
+    log.truncate(frame.start + 20)
 
 
-def cut_between_records(log: LogFile) -> None:
-    entries = log.entries()
-    log.cut(entries[len(entries) * 3 // 4].start)
+def truncate_between_records(log: WalSegmentEditor) -> None:
+    entries = log.get_entry_frames()
+    log.truncate(entries[len(entries) * 3 // 4].start)
 
 
-def cut_anywhere(log: LogFile) -> None:
-    log.cut(log.rng.randrange(log.entries()[0].start, log.end))
+def truncate_at_random_offset(log: WalSegmentEditor) -> None:
+    log.truncate(log.rng.randrange(log.get_entry_frames()[0].start, log.end_offset))
 
 
-def zero_the_last_entries(log: LogFile) -> None:
-    entries = log.entries()
+def zero_last_entries(log: WalSegmentEditor) -> None:
+    entries = log.get_entry_frames()
     start = entries[-3].start
-    log.write(start, bytes(log.end - start))
+    log.write(start, bytes(log.end_offset - start))
 
 
-def zero_a_length_word_in_the_middle(log: LogFile) -> None:
+def zero_middle_length_field(log: WalSegmentEditor) -> None:
     """Everything behind it looks unwritten."""
-    entries = log.entries()
+    entries = log.get_entry_frames()
     log.write(entries[len(entries) // 2].start, bytes(8))
 
 
-def empty_file(log: LogFile) -> None:
-    log.cut(0)
+def truncate_wal_to_empty(log: WalSegmentEditor) -> None:
+    log.truncate(0)
 
 
-def no_file(log: LogFile) -> None:
+def delete_wal_segment(log: WalSegmentEditor) -> None:
     log.path.unlink()
 
 
-DAMAGES = [
-    Damage("torn length word", torn_length_word, keeps=True),
-    Damage("torn record", torn_record, keeps=True),
-    Damage("torn large record", torn_large_record, keeps=True),
-    Damage("torn in the middle", torn_in_the_middle, keeps=True),
-    Damage("torn at the file end", torn_at_the_file_end, keeps=True),
-    Damage("file cut after the last record", file_cut_after_the_last_record, keeps=True),
-    Damage("junk after a gap", junk_after_a_gap, keeps=True),
-    Damage("wrong crc at the end", wrong_crc_at_the_end, keeps=True),
-    Damage("junk length word", junk_length_word, keeps=True),
-    Damage("flip in the last entry", flip_in_the_last_entry),
-    Damage("flip in the middle", flip_in_the_middle),
-    Damage("garble the middle", garble_the_middle),
-    Damage("cut inside the last entry", cut_inside_the_last_entry),
-    Damage("cut between records", cut_between_records),
-    Damage("cut anywhere", cut_anywhere),
-    Damage("zero the last entries", zero_the_last_entries),
-    Damage("zero a length word in the middle", zero_a_length_word_in_the_middle),
-    Damage("empty file", empty_file),
-    Damage("no file", no_file),
+WAL_CORRUPTIONS = [
+    WalCorruption("torn length word", append_torn_length_field, preserves_data=True),
+    WalCorruption("torn record", append_torn_record, preserves_data=True),
+    WalCorruption("torn large record", append_torn_large_record, preserves_data=True),
+    WalCorruption("torn in the middle", append_record_with_missing_sector, preserves_data=True),
+    WalCorruption("torn at the file end", append_torn_record_at_eof, preserves_data=True),
+    WalCorruption(
+        "file cut after the last record", truncate_after_last_record, preserves_data=True
+    ),
+    WalCorruption("junk after a gap", append_junk_after_gap, preserves_data=True),
+    WalCorruption("wrong crc at the end", append_record_with_bad_crc, preserves_data=True),
+    WalCorruption("junk length word", append_junk_length_field, preserves_data=True),
+    WalCorruption("flip in the last entry", flip_bit_in_last_entry),
+    WalCorruption("flip in the middle", flip_bit_in_middle_entry),
+    WalCorruption("garble the middle", garble_middle_entry),
+    WalCorruption("cut inside the last entry", truncate_inside_last_entry),
+    WalCorruption("cut between records", truncate_between_records),
+    WalCorruption("cut anywhere", truncate_at_random_offset),
+    WalCorruption("zero the last entries", zero_last_entries),
+    WalCorruption("zero a length word in the middle", zero_middle_length_field),
+    WalCorruption("empty file", truncate_wal_to_empty),
+    WalCorruption("no file", delete_wal_segment),
 ]
 
 
-def copy_folder(source: Path, target: Path) -> None:
+def copy_sparse_directory(source: Path, target: Path) -> None:
     """A copy without the preallocated zeros being written out."""
 
-    def copy() -> bool:
+    def try_copy() -> bool:
         shutil.rmtree(target, ignore_errors=True)
         return subprocess.call(["cp", "-r", "--sparse=always", source, target]) == 0
 
     target.parent.mkdir(parents=True, exist_ok=True)
     # The sidecar of a paused member keeps running, and may rename a file that cp has listed.
-    wait_for(copy, f"copy of {source}", timeout=10, every=0.2)
+    wait_for(try_copy, f"copy of {source}", timeout=10, interval=0.2)

@@ -23,7 +23,7 @@ class WalFileError(AssertionError):
 
 
 @dataclass(frozen=True, slots=True)
-class Frame:
+class WalFrame:
     """One record and where it lies: from ``start`` up to ``end``, padding included."""
 
     start: int
@@ -33,49 +33,49 @@ class Frame:
     data: bytes
 
 
-def read_frames(path: Path) -> list[Frame]:
+def read_wal_frames(path: Path) -> list[WalFrame]:
     """All records up to the zero length word; WalFileError if the chain of CRCs is broken."""
     content = path.read_bytes()
-    frames: list[Frame] = []
+    frames: list[WalFrame] = []
     crc = 0
-    at = 0
-    while at + 8 <= len(content):
-        (word,) = struct.unpack_from("<Q", content, at)
-        if word == 0:
+    offset = 0
+    while offset + 8 <= len(content):
+        (length_field,) = struct.unpack_from("<Q", content, offset)
+        if length_field == 0:
             break
-        length = word & ((1 << 56) - 1)
-        padding = (word >> 56) & 7 if word >> 63 else 0
-        end = at + 8 + length + padding
+        length = length_field & ((1 << 56) - 1)
+        padding = (length_field >> 56) & 7 if length_field >> 63 else 0
+        end = offset + 8 + length + padding
         if end > len(content):
-            raise WalFileError(f"{path.name}: the frame at {at} goes beyond the end")
-        record = walpb.Record.FromString(content[at + 8 : at + 8 + length])
-        crc = _next_crc(path, crc, record, at)
-        frames.append(Frame(at, end, record.type, record.crc, record.data))
-        at = end
+            raise WalFileError(f"{path.name}: the frame at {offset} goes beyond the end")
+        record = walpb.Record.FromString(content[offset + 8 : offset + 8 + length])
+        crc = _verify_and_update_crc(path, crc, record, offset)
+        frames.append(WalFrame(offset, end, record.type, record.crc, record.data))
+        offset = end
     return frames
 
 
-def recorded_snapshots(folder: Path) -> list[walpb.Snapshot]:
+def read_wal_snapshot_records(directory: Path) -> list[walpb.Snapshot]:
     """The snapshots that a log has records of, in their order."""
-    frames = [frame for path in sorted(folder.glob("*.wal")) for frame in read_frames(path)]
-    return [walpb.Snapshot.FromString(each.data) for each in frames if each.kind == SNAPSHOT]
+    frames = [frame for path in sorted(directory.glob("*.wal")) for frame in read_wal_frames(path)]
+    return [walpb.Snapshot.FromString(frame.data) for frame in frames if frame.kind == SNAPSHOT]
 
 
-def _next_crc(path: Path, crc: int, record: walpb.Record, at: int) -> int:
+def _verify_and_update_crc(path: Path, crc: int, record: walpb.Record, offset: int) -> int:
     if record.type == CRC:
         if crc not in (0, record.crc):
-            raise WalFileError(f"{path.name}: crc record at {at}: {record.crc}, not {crc}")
+            raise WalFileError(f"{path.name}: crc record at {offset}: {record.crc}, not {crc}")
         return record.crc
     crc = google_crc32c.extend(crc, record.data)
     if crc != record.crc:
-        raise WalFileError(f"{path.name}: record at {at} has crc {record.crc}, not {crc}")
+        raise WalFileError(f"{path.name}: record at {offset} has crc {record.crc}, not {crc}")
     return crc
 
 
-def make_frame(crc_before: int, kind: int, data: bytes) -> bytes:
-    """The bytes of one frame that goes on after a record with ``crc_before``."""
-    record = walpb.Record(type=kind, crc=google_crc32c.extend(crc_before, data), data=data)
+def encode_wal_frame(previous_crc: int, kind: int, data: bytes) -> bytes:
+    """The bytes of one frame that goes on after a record with ``previous_crc``."""
+    record = walpb.Record(type=kind, crc=google_crc32c.extend(previous_crc, data), data=data)
     body = record.SerializeToString()
     padding = -len(body) % 8
-    word = len(body) | ((0x80 | padding) << 56 if padding else 0)
-    return struct.pack("<Q", word) + body + bytes(padding)
+    length_field = len(body) | ((0x80 | padding) << 56 if padding else 0)
+    return struct.pack("<Q", length_field) + body + bytes(padding)

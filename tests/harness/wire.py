@@ -13,27 +13,27 @@ from itertools import count
 from pathlib import Path
 
 from kvorum.common.types import MemberID
-from kvorum.member.peer.interface import Host, RemovedMember, WrongMember
+from kvorum.member.peer.interface import RemovedMemberError, TransportHost, WrongRecipientError
 from kvorum.member.raft import codec
 from kvorum.member.raft.types import Message, MsgType
 
-IMAGES = False
+SEND_RAW_DATABASES = False
 """Whether databases are sent as they are, instead of as bolt files."""
 
 
-class Wire:
-    """All that is between the members. ``cut`` has the pairs (from, to) between which nothing gets
+class FakeNetwork:
+    """All that is between the members. ``cut_links`` has the pairs (from, to) between which nothing gets
     through, ``loss`` is the share of messages that get lost, ``delay`` in seconds."""
 
     def __init__(self, seed: int = 0) -> None:
         self.loop = asyncio.get_running_loop()
-        self.hosts: dict[MemberID, Host] = {}
-        self.cut: set[tuple[MemberID, MemberID]] = set()
+        self.hosts: dict[MemberID, TransportHost] = {}
+        self.cut_links: set[tuple[MemberID, MemberID]] = set()
         self.loss = 0.0
         self.delay = 0.0
-        self.chance = random.Random(seed)
-        self.sent: dict[MsgType, int] = {}
-        self.filled = 0  # of the appends sent, those with entries
+        self.rng = random.Random(seed)
+        self.sent_counts: dict[MsgType, int] = {}
+        self.nonempty_appends = 0  # of the appends sent, those with entries
         self.snapshots: list[tuple[MemberID, int]] = []
         self.up_since: dict[MemberID, float] = {}
         self.tasks: set[asyncio.Task[None]] = set()
@@ -41,14 +41,16 @@ class Wire:
     def isolate(self, member: MemberID) -> None:
         for other in self.hosts:
             if other != member:
-                self.cut |= {(member, other), (other, member)}
+                self.cut_links |= {(member, other), (other, member)}
 
     def heal(self) -> None:
-        self.cut.clear()
+        self.cut_links.clear()
         self.loss = self.delay = 0.0
 
-    def passes(self, source: MemberID, target: MemberID) -> bool:
-        return target in self.hosts and source in self.hosts and (source, target) not in self.cut
+    def can_reach(self, source: MemberID, target: MemberID) -> bool:
+        return (
+            target in self.hosts and source in self.hosts and (source, target) not in self.cut_links
+        )
 
     async def close(self) -> None:
         for task in self.tasks:
@@ -56,77 +58,77 @@ class Wire:
         await asyncio.gather(*self.tasks, return_exceptions=True)
 
 
-class WireTransport:
+class FakePeerTransport:
     """One member's end."""
 
-    _numbers = count()
+    _file_ids = count()
 
-    def __init__(self, wire: Wire, member: MemberID, host: Host) -> None:
-        self._wire = wire
+    def __init__(self, network: FakeNetwork, member: MemberID, host: TransportHost) -> None:
+        self._network = network
         self._id = member
         self._host = host
         self._paused = False
         self.peers: dict[MemberID, tuple[str, ...]] = {}
-        wire.hosts[member] = host
-        wire.up_since[member] = wire.loop.time()
+        network.hosts[member] = host
+        network.up_since[member] = network.loop.time()
 
     def send(self, messages: Sequence[Message]) -> None:
-        wire = self._wire
+        network = self._network
         for message in messages:
-            wire.sent[message.type] = wire.sent.get(message.type, 0) + 1
-            wire.filled += message.type is MsgType.APP and bool(message.entries)
+            network.sent_counts[message.type] = network.sent_counts.get(message.type, 0) + 1
+            network.nonempty_appends += message.type is MsgType.APP and bool(message.entries)
             if message.to not in self.peers or self._paused:
                 continue
             if message.type is MsgType.SNAP:
-                task = wire.loop.create_task(self._send_snapshot(message))
-                wire.tasks.add(task)
-                task.add_done_callback(wire.tasks.discard)
-            elif not wire.passes(self._id, message.to):
-                wire.loop.call_soon(self._host.report_unreachable, message.to)
-            elif wire.chance.random() >= wire.loss:
+                task = network.loop.create_task(self._send_snapshot(message))
+                network.tasks.add(task)
+                task.add_done_callback(network.tasks.discard)
+            elif not network.can_reach(self._id, message.to):
+                network.loop.call_soon(self._host.report_unreachable, message.to)
+            elif network.rng.random() >= network.loss:
                 assert all(entry.data is not None for entry in message.entries)
                 data = codec.encode_message(message)
-                wire.loop.call_later(wire.delay, self._deliver, message.to, data)
+                network.loop.call_later(network.delay, self._deliver_message, message.to, data)
 
-    def _deliver(self, target: MemberID, data: bytes) -> None:
-        host = self._wire.hosts.get(target)
-        if host is None or not self._wire.passes(self._id, target):
+    def _deliver_message(self, target: MemberID, data: bytes) -> None:
+        host = self._network.hosts.get(target)
+        if host is None or not self._network.can_reach(self._id, target):
             return
         try:
             host.receive(codec.decode_message(data))
-        except RemovedMember:
+        except RemovedMemberError:
             self._host.on_removed()
-        except WrongMember:
+        except WrongRecipientError:
             raise AssertionError(f"a message for {target:x} went astray") from None
 
     async def _send_snapshot(self, message: Message) -> None:
-        wire, ok = self._wire, False
+        network, ok = self._network, False
         try:
-            if IMAGES:
+            if SEND_RAW_DATABASES:
                 await self._send_index(message)
-            async with self._host.open_snapshot(message, image=IMAGES) as snapshot:
-                if wire.passes(self._id, message.to):
-                    host = wire.hosts[message.to]
-                    path = host.snapshot_directory() / f"tmp-{next(self._numbers)}.in"
-                    size = await _write(path, snapshot.chunks)
+            async with self._host.open_snapshot(message, raw=SEND_RAW_DATABASES) as snapshot:
+                if network.can_reach(self._id, message.to):
+                    host = network.hosts[message.to]
+                    path = host.snapshot_directory() / f"tmp-{next(self._file_ids)}.in"
+                    size = await _write_chunks(path, snapshot.chunks)
                     assert size == snapshot.size
                     received = codec.decode_message(codec.encode_message(snapshot.message))
                     assert received.snapshot is not None
-                    if wire.passes(self._id, message.to):
+                    if network.can_reach(self._id, message.to):
                         await host.receive_snapshot(received, path)
-                        wire.snapshots.append((message.to, received.snapshot.metadata.index))
+                        network.snapshots.append((message.to, received.snapshot.metadata.index))
                         ok = True
         finally:
             self._host.report_snapshot(message.to, ok)
 
     async def _send_index(self, message: Message) -> None:
-        wire = self._wire
-        async with self._host.open_index(message) as index:
-            if index is not None and wire.passes(self._id, message.to):
-                host = wire.hosts[message.to]
-                path = host.snapshot_directory() / f"tmp-{next(self._numbers)}.in"
-                assert await _write(path, index.chunks) == index.size
-                await host.receive_index(message, path)
+        network = self._network
+        async with self._host.open_key_index(message) as index:
+            if index is not None and network.can_reach(self._id, message.to):
+                host = network.hosts[message.to]
+                path = host.snapshot_directory() / f"tmp-{next(self._file_ids)}.in"
+                assert await _write_chunks(path, index.chunks) == index.size
+                await host.receive_key_index(message, path)
 
     def add_peer(self, member: MemberID, urls: Iterable[str]) -> None:
         self.peers.setdefault(member, tuple(urls))
@@ -139,9 +141,9 @@ class WireTransport:
         self.peers.pop(member, None)
 
     def active_since(self, member: MemberID) -> float | None:
-        if member not in self.peers or not self._wire.passes(member, self._id):
+        if member not in self.peers or not self._network.can_reach(member, self._id):
             return None
-        return max(self._wire.up_since[member], self._wire.up_since[self._id])
+        return max(self._network.up_since[member], self._network.up_since[self._id])
 
     def pause(self) -> None:
         self._paused = True
@@ -150,11 +152,11 @@ class WireTransport:
         self._paused = False
 
     async def close(self) -> None:
-        if self._wire.hosts.get(self._id) is self._host:
-            del self._wire.hosts[self._id]
+        if self._network.hosts.get(self._id) is self._host:
+            del self._network.hosts[self._id]
 
 
-async def _write(path: Path, chunks: Iterable[bytes]) -> int:
+async def _write_chunks(path: Path, chunks: Iterable[bytes]) -> int:
     total = 0
     with path.open("wb") as file:
         async for chunk in chunks:  # type: ignore[attr-defined]

@@ -9,19 +9,19 @@ from typing import TYPE_CHECKING, NamedTuple
 from kvorum.common.h2.server.http import HttpRequest, HttpResponse
 
 if TYPE_CHECKING:
-    from tests.harness.inprocess_cluster import Node, TestCluster
+    from tests.harness.inprocess_cluster import InProcessCluster, InProcessNode
 
 
-class WireReply(NamedTuple):
+class FakeHttpResponse(NamedTuple):
     status: int
     headers: dict[str, str]
     body: bytes
 
 
-class WireHttp:
+class FakePeerHttpClient:
     """One member's client."""
 
-    def __init__(self, cluster: TestCluster, name: str) -> None:
+    def __init__(self, cluster: InProcessCluster, name: str) -> None:
         self._cluster = cluster
         self._name = name
 
@@ -35,36 +35,36 @@ class WireHttp:
         body: bytes = b"",
         timeout: float,  # noqa: ASYNC109
         max_body: int = 1 << 20,
-    ) -> WireReply:
+    ) -> FakeHttpResponse:
         await asyncio.sleep(0)
-        target = self._target(url)
-        lower = [(name.lower(), value) for name, value in headers.items()]
-        request = HttpRequest(method, path, "", lower, body, "1.1")
+        target = self._find_target_node(url)
+        request_headers = [(name.lower(), value) for name, value in headers.items()]
+        request = HttpRequest(method, path, "", request_headers, body, "1.1")
         async with asyncio.timeout(timeout):
-            response = await _answer(target, request)
+            response = await _dispatch_request(target, request)
         assert isinstance(response.body, bytes)
         assert len(response.body) <= max_body
-        found = {name.lower(): value for name, value in response.headers}
-        return WireReply(response.status, found, response.body)
+        response_headers = {name.lower(): value for name, value in response.headers}
+        return FakeHttpResponse(response.status, response_headers, response.body)
 
-    def _target(self, url: str) -> Node:
+    def _find_target_node(self, url: str) -> InProcessNode:
         cluster = self._cluster
-        name = next((name for name, peer in cluster.peers.items() if peer == url), None)
+        name = next((name for name, peer in cluster.peer_urls.items() if peer == url), None)
         node = cluster.nodes.get(name or "")
         if node is None or not node.running:
             raise ConnectionRefusedError(url)
-        own = cluster.nodes[self._name]
-        if own.running and not cluster.wire.passes(own.id, node.id):
+        source = cluster.nodes[self._name]
+        if source.running and not cluster.network.can_reach(source.id, node.id):
             raise ConnectionResetError(url)
         return node
 
 
-async def _answer(node: Node, request: HttpRequest) -> HttpResponse:
-    routes = node.server.peer_routes()
+async def _dispatch_request(node: InProcessNode, request: HttpRequest) -> HttpResponse:
+    routes = node.server.get_peer_routes()
     handler = routes.get(request.path) or next(
         (routes[p] for p in routes if p.endswith("/") and request.path.startswith(p)), None
     )
     if handler is None:
         return HttpResponse(404)
-    answer = handler(request)
-    return answer if isinstance(answer, HttpResponse) else await answer
+    response = handler(request)
+    return response if isinstance(response, HttpResponse) else await response

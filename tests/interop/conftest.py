@@ -6,12 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.binaries import Binaries
-from tests.harness.cluster_ctl import ClusterSide
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.cluster_ctl import ClusterEtcdctlRunner
 from tests.harness.member import MemberFactory
 
 
 @pytest.fixture
-def mixed(members: MemberFactory, reference: Binaries, kvorum: Path, tmp_path: Path) -> ClusterSide:
+def mixed_cluster(
+    members: MemberFactory, etcd35: EtcdBinaries, kvorum: Path, tmp_path: Path
+) -> ClusterEtcdctlRunner:
     """A cluster in which a and c are Kvorum, and b is etcd 3.5."""
-    return ClusterSide(members, kvorum, reference.etcdctl, tmp_path).start("abc", b=reference.etcd)
+    return ClusterEtcdctlRunner(members, kvorum, etcd35.etcdctl, tmp_path).start(
+        "abc", b=etcd35.etcd
+    )

@@ -17,11 +17,11 @@ from google.protobuf.json_format import MessageToDict
 
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.api.methods import METHODS
-from tests.harness.rpc import CALL_SECONDS, WATCH_PATH, Client, Reply
+from tests.harness.rpc import CALL_TIMEOUT_SECONDS, WATCH_PATH, GrpcClient, RpcResult
 from tests.harness.wait import wait_for
 
 
-class Flaw(Enum):
+class EtcdProxyBug(Enum):
     """What etcd's proxy gets wrong. Kvorum's proxy answers like the member instead."""
 
     CODE = "it turns the status codes of KV errors and some lease errors into Unknown"
@@ -40,8 +40,8 @@ class Flaw(Enum):
 
 
 RPCS = {rpc.name: rpc for rpc in METHODS.values() if not rpc.service.startswith(("grpc", "insi"))}
-EVERYTHING = {"key": b"\0", "range_end": b"\0"}
-_REVISIONS = {
+ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
+_REVISION_FIELDS = {
     "revision",
     "create_revision",
     "mod_revision",
@@ -49,105 +49,116 @@ _REVISIONS = {
     "hash_revision",
     "rev",
 }
-_VARYING = {"token", "authRevision", "hash"}
-_VARYING |= {"raftIndex", "raftAppliedIndex", "dbSize", "dbSizeInUse"}
+_NONDETERMINISTIC_FIELDS = {"token", "authRevision", "hash"}
+_NONDETERMINISTIC_FIELDS |= {"raftIndex", "raftAppliedIndex", "dbSize", "dbSizeInUse"}
 
 
-class Way:
+class RecordingClient:
     """A connection to the cluster that records all answers, with revisions counted from its start.
 
     ``direct`` is connected to the member itself, which sees the keys with the ``prefix``.
     """
 
-    def __init__(self, client: Client, direct: Client, prefix: bytes, *, flawed: bool) -> None:
-        self.client, self.direct, self.prefix, self.flawed = client, direct, prefix, flawed
-        self.answers: dict[str, Any] = {}
-        self.flaws: dict[str, Flaw] = {}
+    def __init__(
+        self, client: GrpcClient, direct: GrpcClient, prefix: bytes, *, is_etcd_proxy: bool
+    ) -> None:
+        self.client, self.direct, self.prefix, self.is_etcd_proxy = (
+            client,
+            direct,
+            prefix,
+            is_etcd_proxy,
+        )
+        self.responses: dict[str, Any] = {}
+        self.known_bugs: dict[str, EtcdProxyBug] = {}
         self.metadata: list[tuple[str, str]] = []
-        self.start = self.behind("Put", key=b"start").header.revision
-        self.behind("DeleteRange", **EVERYTHING)
+        self.start_revision = self.call_directly("Put", key=b"start").header.revision
+        self.call_directly("DeleteRange", **ALL_KEYS)
 
-    def behind(self, method: str, /, **fields: Any) -> Any:
+    def call_directly(self, method: str, /, **fields: Any) -> Any:
         """Make a call behind the proxy's back."""
         rpc = RPCS[method]
-        reply = self.direct.raw(rpc.path, _encode(method, fields), metadata=self.metadata)
+        reply = self.direct.call_raw(
+            rpc.path, _encode_request(method, fields), metadata=self.metadata
+        )
         assert reply.ok, reply
         return rpc.response.FromString(reply.body)
 
-    def ask(self, method: str, flaw: Flaw | None = None, /, **fields: Any) -> Any:
+    def call(self, method: str, bug: EtcdProxyBug | None = None, /, **fields: Any) -> Any:
         """Record and return the first response to a request."""
-        path, request = RPCS[method].path, _encode(method, fields)
-        reply = self.client.exchange(path, request, metadata=self.metadata)
-        return self.record(method, reply, flaw)
+        path, request = RPCS[method].path, _encode_request(method, fields)
+        reply = self.client.get_first_stream_response(path, request, metadata=self.metadata)
+        return self.record_reply(method, reply, bug)
 
-    def record(self, method: str, reply: Reply, flaw: Flaw | None) -> Any:
+    def record_reply(self, method: str, reply: RpcResult, bug: EtcdProxyBug | None) -> Any:
         response = RPCS[method].response.FromString(reply.body)
         if method == "LeaseTimeToLive" and response.TTL > 0:
             response.TTL = response.grantedTTL
-        fields = self._comparable(MessageToDict(response, preserving_proto_field_name=True))
-        self.note(method, fields if reply.ok else (reply.code, reply.details), flaw)
+        fields = self._normalize(MessageToDict(response, preserving_proto_field_name=True))
+        self.record_result(method, fields if reply.ok else (reply.code, reply.details), bug)
         return response
 
-    def next_of(self, replies: queue.SimpleQueue[Reply], flaw: Flaw | None) -> Reply:
+    def wait_for_reply(
+        self, replies: queue.SimpleQueue[RpcResult], bug: EtcdProxyBug | None
+    ) -> RpcResult:
         """Return the next reply on a stream, but do not wait long if none is expected."""
-        is_silent = self.flawed and flaw in (Flaw.PROGRESS, Flaw.STREAM_TOKEN)
+        is_silent = self.is_etcd_proxy and bug in (EtcdProxyBug.PROGRESS, EtcdProxyBug.STREAM_TOKEN)
         try:
-            return replies.get(timeout=0.3 if is_silent else CALL_SECONDS)
+            return replies.get(timeout=0.3 if is_silent else CALL_TIMEOUT_SECONDS)
         except queue.Empty:
-            return Reply(b"", "no response")
+            return RpcResult(b"", "no response")
 
-    def note(self, what: str, answer: Any, flaw: Flaw | None = None) -> None:
-        label = f"{len(self.answers) + 1}. {what}"
-        self.answers[label] = answer
-        if flaw is not None:
-            self.flaws[label] = flaw
+    def record_result(self, name: str, result: Any, bug: EtcdProxyBug | None = None) -> None:
+        label = f"{len(self.responses) + 1}. {name}"
+        self.responses[label] = result
+        if bug is not None:
+            self.known_bugs[label] = bug
 
-    def _comparable(self, value: Any, name: str = "") -> Any:
+    def _normalize(self, value: Any, name: str = "") -> Any:
         if isinstance(value, dict):
-            return {key: self._comparable(inner, key) for key, inner in value.items()}
+            return {key: self._normalize(inner, key) for key, inner in value.items()}
         if isinstance(value, list):
-            return [self._comparable(inner) for inner in value]
-        if name in _REVISIONS:
-            return int(value) - self.start
-        return "varies" if name in _VARYING else value
+            return [self._normalize(inner) for inner in value]
+        if name in _REVISION_FIELDS:
+            return int(value) - self.start_revision
+        return "varies" if name in _NONDETERMINISTIC_FIELDS else value
 
     def log_in(self, name: str) -> None:
         self.metadata = []
-        self.metadata = [("token", self.ask("Authenticate", name=name, password="secret").token)]
+        self.metadata = [("token", self.call("Authenticate", name=name, password="secret").token)]
 
 
-def _encode(method: str, fields: dict[str, Any]) -> bytes:
+def _encode_request(method: str, fields: dict[str, Any]) -> bytes:
     return RPCS[method].request(**fields).SerializeToString()
 
 
-class Watching:
+class RecordingWatchStream:
     """A watch stream whose responses are recorded one by one."""
 
-    def __init__(self, way: Way) -> None:
-        self._way = way
-        self._replies: queue.SimpleQueue[Reply] = queue.SimpleQueue()
-        self._stream = way.client.stream(WATCH_PATH, metadata=way.metadata)
-        self._stream.start(lambda body: self._replies.put(Reply(body)), self._replies.put)
+    def __init__(self, recorder: RecordingClient) -> None:
+        self._recorder = recorder
+        self._replies: queue.SimpleQueue[RpcResult] = queue.SimpleQueue()
+        self._stream = recorder.client.open_stream(WATCH_PATH, metadata=recorder.metadata)
+        self._stream.start(lambda body: self._replies.put(RpcResult(body)), self._replies.put)
 
-    def __enter__(self) -> Watching:
+    def __enter__(self) -> RecordingWatchStream:
         return self
 
     def __exit__(self, *_: object) -> None:
         self._stream.close()
 
-    def create(self, flaw: Flaw | None = None, /, **fields: Any) -> Any:
-        return self.ask(flaw, create_request=fields)
+    def create(self, bug: EtcdProxyBug | None = None, /, **fields: Any) -> Any:
+        return self.send_request(bug, create_request=fields)
 
-    def ask(self, flaw: Flaw | None = None, /, **fields: Any) -> Any:
+    def send_request(self, bug: EtcdProxyBug | None = None, /, **fields: Any) -> Any:
         self._stream.send(pb.WatchRequest(**fields).SerializeToString())
-        return self.receive(flaw)
+        return self.receive(bug)
 
-    def receive(self, flaw: Flaw | None = None) -> Any:
-        reply = self._way.next_of(self._replies, flaw)
-        return self._way.record("Watch", without_last_header(reply), flaw)
+    def receive(self, bug: EtcdProxyBug | None = None) -> Any:
+        reply = self._recorder.wait_for_reply(self._replies, bug)
+        return self._recorder.record_reply("Watch", strip_cancel_header(reply), bug)
 
 
-def without_last_header(reply: Reply) -> Reply:
+def strip_cancel_header(reply: RpcResult) -> RpcResult:
     """Remove the header from a response that ends or refuses a watch. Neither proxy asks the
     cluster for a current one, because no client continues from there."""
     response = pb.WatchResponse.FromString(reply.body)
@@ -156,235 +167,255 @@ def without_last_header(reply: Reply) -> Reply:
     return reply._replace(body=response.SerializeToString())
 
 
-def keys(way: Way) -> None:
-    first = way.ask("Put", key=b"a", value=b"1").header.revision
-    way.ask("Put", key=b"a", value=b"2", prev_kv=True)
-    way.ask("Put", key=b"\xff", value=b"3")
-    way.ask("Range", **EVERYTHING)
-    way.ask("Range", key=b"a", revision=first)
-    way.ask("Range", **EVERYTHING, limit=1, sort_order="DESCEND", keys_only=True)
-    way.ask("RangeStream", Flaw.RANGE_STREAM, **EVERYTHING)
+def exercise_kv(recorder: RecordingClient) -> None:
+    first_revision = recorder.call("Put", key=b"a", value=b"1").header.revision
+    recorder.call("Put", key=b"a", value=b"2", prev_kv=True)
+    recorder.call("Put", key=b"\xff", value=b"3")
+    recorder.call("Range", **ALL_KEYS)
+    recorder.call("Range", key=b"a", revision=first_revision)
+    recorder.call("Range", **ALL_KEYS, limit=1, sort_order="DESCEND", keys_only=True)
+    recorder.call("RangeStream", EtcdProxyBug.RANGE_STREAM, **ALL_KEYS)
     inner = {"success": [{"request_delete_range": {"key": b"\xff", "prev_kv": True}}]}
-    both = [{"request_range": EVERYTHING}, {"request_txn": inner}]
-    way.ask("Txn", compare=[{"key": b"a", "target": "VALUE", "value": b"2"}], success=both)
-    way.ask("Txn", compare=[{**EVERYTHING, "version": 7}], failure=both)
+    ops = [{"request_range": ALL_KEYS}, {"request_txn": inner}]
+    recorder.call("Txn", compare=[{"key": b"a", "target": "VALUE", "value": b"2"}], success=ops)
+    recorder.call("Txn", compare=[{**ALL_KEYS, "version": 7}], failure=ops)
     # After a successful compaction through etcd's proxy, its cache would be off for other stories.
-    way.behind("Compact", revision=first + 1)
-    way.ask("Compact", Flaw.CODE, revision=first)
-    way.ask("Range", Flaw.CODE, key=b"a", revision=first)
-    way.ask("Range", Flaw.CODE, key=b"a", revision=1 << 40)
-    way.ask("Put", Flaw.CODE, key=b"")
-    way.ask("Put", Flaw.CODE, key=b"a", lease=404)
-    way.ask("Txn", Flaw.CODE, success=[{"request_put": {"key": b"a"}}] * 2)
-    way.ask("DeleteRange", **EVERYTHING, prev_kv=True)
-    way.ask("Txn", Flaw.EMPTY_KEY if way.prefix else Flaw.CODE, success=[{"request_put": {}}])
+    recorder.call_directly("Compact", revision=first_revision + 1)
+    recorder.call("Compact", EtcdProxyBug.CODE, revision=first_revision)
+    recorder.call("Range", EtcdProxyBug.CODE, key=b"a", revision=first_revision)
+    recorder.call("Range", EtcdProxyBug.CODE, key=b"a", revision=1 << 40)
+    recorder.call("Put", EtcdProxyBug.CODE, key=b"")
+    recorder.call("Put", EtcdProxyBug.CODE, key=b"a", lease=404)
+    recorder.call("Txn", EtcdProxyBug.CODE, success=[{"request_put": {"key": b"a"}}] * 2)
+    recorder.call("DeleteRange", **ALL_KEYS, prev_kv=True)
+    recorder.call(
+        "Txn",
+        EtcdProxyBug.EMPTY_KEY if recorder.prefix else EtcdProxyBug.CODE,
+        success=[{"request_put": {}}],
+    )
 
 
-def cache(way: Way) -> None:
+def exercise_cache(recorder: RecordingClient) -> None:
     for value in (b"1", b"2"):
-        way.ask("Put", key=b"cached", value=value)
-        way.ask("Range", key=b"cached", serializable=True)
-        way.ask("Range", key=b"cached", serializable=True)
-    way.ask("Range", key=b"elsewhere")
-    way.behind("Put", key=way.prefix + b"elsewhere")
-    way.ask("Range", Flaw.STALE, key=b"elsewhere", serializable=True)
-    way.ask("LeaseGrant", ID=1, TTL=600)
-    way.ask("Put", key=b"leased", lease=1)
-    way.ask("Range", key=b"leased", serializable=True)
-    way.ask("LeaseRevoke", ID=1)
-    way.ask("Range", Flaw.STALE, key=b"leased", serializable=True)
+        recorder.call("Put", key=b"cached", value=value)
+        recorder.call("Range", key=b"cached", serializable=True)
+        recorder.call("Range", key=b"cached", serializable=True)
+    recorder.call("Range", key=b"elsewhere")
+    recorder.call_directly("Put", key=recorder.prefix + b"elsewhere")
+    recorder.call("Range", EtcdProxyBug.STALE, key=b"elsewhere", serializable=True)
+    recorder.call("LeaseGrant", ID=1, TTL=600)
+    recorder.call("Put", key=b"leased", lease=1)
+    recorder.call("Range", key=b"leased", serializable=True)
+    recorder.call("LeaseRevoke", ID=1)
+    recorder.call("Range", EtcdProxyBug.STALE, key=b"leased", serializable=True)
 
 
-def leases(way: Way) -> None:
-    way.ask("LeaseGrant", ID=1, TTL=600)
-    way.ask("LeaseGrant", ID=1, TTL=600)
-    way.ask("LeaseGrant", ID=2, TTL=1 << 60)
-    way.ask("Put", key=b"leased", lease=1)
-    way.behind("Put", key=b"of another tenant", lease=1 if way.prefix else 0)
-    way.ask("LeaseTimeToLive", ID=1, keys=True)
-    way.ask("LeaseLeases")
-    _renew(way)
-    way.ask("LeaseRevoke", ID=1)
-    way.ask("LeaseRevoke", Flaw.CODE, ID=1)
-    way.ask("LeaseTimeToLive", ID=1)
-    _renew(way, Flaw.EXPIRED)
+def exercise_leases(recorder: RecordingClient) -> None:
+    recorder.call("LeaseGrant", ID=1, TTL=600)
+    recorder.call("LeaseGrant", ID=1, TTL=600)
+    recorder.call("LeaseGrant", ID=2, TTL=1 << 60)
+    recorder.call("Put", key=b"leased", lease=1)
+    recorder.call_directly("Put", key=b"of another tenant", lease=1 if recorder.prefix else 0)
+    recorder.call("LeaseTimeToLive", ID=1, keys=True)
+    recorder.call("LeaseLeases")
+    _renew_lease(recorder)
+    recorder.call("LeaseRevoke", ID=1)
+    recorder.call("LeaseRevoke", EtcdProxyBug.CODE, ID=1)
+    recorder.call("LeaseTimeToLive", ID=1)
+    _renew_lease(recorder, EtcdProxyBug.EXPIRED)
 
 
-def _renew(way: Way, flaw: Flaw | None = None) -> None:
-    """Renew lease 1. Unlike `Way.ask`, keep the stream open until the response has arrived."""
-    reply = _renewal(way, flaw)
+def _renew_lease(recorder: RecordingClient, bug: EtcdProxyBug | None = None) -> None:
+    """Renew lease 1. Unlike `RecordingClient.call`, keep the stream open until the response has arrived."""
+    reply = _send_keepalive(recorder, bug)
     # etcd's proxy counts a request only after it has started the renewal, and drops a response
     # that arrives in between.
-    if way.flawed and flaw is None and reply.code == "no response":
+    if recorder.is_etcd_proxy and bug is None and reply.code == "no response":
         time.sleep(1)  # otherwise, it would merge the new stream with the one that is closing
-        reply = _renewal(way, flaw)
-    way.record("LeaseKeepAlive", reply, flaw)
+        reply = _send_keepalive(recorder, bug)
+    recorder.record_reply("LeaseKeepAlive", reply, bug)
 
 
-def _renewal(way: Way, flaw: Flaw | None) -> Reply:
+def _send_keepalive(recorder: RecordingClient, bug: EtcdProxyBug | None) -> RpcResult:
     method, fields = "LeaseKeepAlive", {"ID": 1}
-    replies: queue.SimpleQueue[Reply] = queue.SimpleQueue()
-    stream = way.client.stream(RPCS[method].path, metadata=way.metadata)
-    stream.start(lambda body: replies.put(Reply(body)), replies.put).send(_encode(method, fields))
-    reply = way.next_of(replies, flaw)
+    replies: queue.SimpleQueue[RpcResult] = queue.SimpleQueue()
+    stream = recorder.client.open_stream(RPCS[method].path, metadata=recorder.metadata)
+    stream.start(lambda body: replies.put(RpcResult(body)), replies.put).send(
+        _encode_request(method, fields)
+    )
+    reply = recorder.wait_for_reply(replies, bug)
     stream.close()
     return reply
 
 
-def watches(way: Way) -> None:
-    with Watching(way) as stream:
+def exercise_watches(recorder: RecordingClient) -> None:
+    with RecordingWatchStream(recorder) as stream:
         stream.create(key=b"w", range_end=b"x", prev_kv=True)
-        first = way.ask("Put", key=b"w", value=b"1").header.revision
+        first_revision = recorder.call("Put", key=b"w", value=b"1").header.revision
         stream.receive()
-        way.ask("DeleteRange", key=b"w")
+        recorder.call("DeleteRange", key=b"w")
         stream.receive()
-        with Watching(way) as second:
-            second.create(Flaw.HEADER, key=b"w", range_end=b"x", start_revision=first + 2)
-        way.ask("Put", key=b"other")
-        stream.ask(Flaw.PROGRESS, progress_request={})
-        stream.ask(cancel_request={"watch_id": 0})
-        stream.create(key=b"w", start_revision=first, filters=["NOPUT"])
+        with RecordingWatchStream(recorder) as second:
+            second.create(
+                EtcdProxyBug.HEADER, key=b"w", range_end=b"x", start_revision=first_revision + 2
+            )
+        recorder.call("Put", key=b"other")
+        stream.send_request(EtcdProxyBug.PROGRESS, progress_request={})
+        stream.send_request(cancel_request={"watch_id": 0})
+        stream.create(key=b"w", start_revision=first_revision, filters=["NOPUT"])
         stream.receive()
-        stream.create(Flaw.WATCH_ID, key=b"chosen", watch_id=7)
-        stream.create(Flaw.WATCH_ID, key=b"again", watch_id=7)
-        stream.create(Flaw.REASON, key=b"b", range_end=b"a")
+        stream.create(EtcdProxyBug.WATCH_ID, key=b"chosen", watch_id=7)
+        stream.create(EtcdProxyBug.WATCH_ID, key=b"again", watch_id=7)
+        stream.create(EtcdProxyBug.REASON, key=b"b", range_end=b"a")
         stream.create(key=b"a", start_revision=-1)
-    way.behind("Compact", revision=first + 1)
-    with Watching(way) as stream:
-        stream.create(key=b"compacted", start_revision=first)
+    recorder.call_directly("Compact", revision=first_revision + 1)
+    with RecordingWatchStream(recorder) as stream:
+        stream.create(key=b"compacted", start_revision=first_revision)
         stream.receive()
-        stream.ask(cancel_request={"watch_id": 0})
+        stream.send_request(cancel_request={"watch_id": 0})
 
 
-def locks(way: Way) -> None:
-    outside = Flaw.LOCKS if way.prefix else None
-    way.ask("LeaseGrant", ID=1, TTL=600)
-    lock = way.ask("Lock", name=b"lock", lease=1)
-    way.ask("Range", outside, **EVERYTHING)
-    way.ask("Unlock", key=lock.key)
-    way.ask("Lock", name=b"lock", lease=404)
-    way.ask("Leader", name=b"election")
-    leader = way.ask("Campaign", name=b"election", lease=1, value=b"1").leader
-    way.ask("Proclaim", leader=leader, value=b"2")
-    way.ask("Leader", name=b"election")
-    way.ask("Observe", name=b"election")
-    way.ask("Range", outside, **EVERYTHING)
-    way.ask("Resign", leader=leader)
-    way.ask("Proclaim", leader=leader)
-    way.ask("Resign")
-    way.ask("LeaseRevoke", ID=1)
+def exercise_locks(recorder: RecordingClient) -> None:
+    namespace_bug = EtcdProxyBug.LOCKS if recorder.prefix else None
+    recorder.call("LeaseGrant", ID=1, TTL=600)
+    lock = recorder.call("Lock", name=b"lock", lease=1)
+    recorder.call("Range", namespace_bug, **ALL_KEYS)
+    recorder.call("Unlock", key=lock.key)
+    recorder.call("Lock", name=b"lock", lease=404)
+    recorder.call("Leader", name=b"election")
+    leader = recorder.call("Campaign", name=b"election", lease=1, value=b"1").leader
+    recorder.call("Proclaim", leader=leader, value=b"2")
+    recorder.call("Leader", name=b"election")
+    recorder.call("Observe", name=b"election")
+    recorder.call("Range", namespace_bug, **ALL_KEYS)
+    recorder.call("Resign", leader=leader)
+    recorder.call("Proclaim", leader=leader)
+    recorder.call("Resign")
+    recorder.call("LeaseRevoke", ID=1)
 
 
-def cluster(way: Way) -> None:
-    [member] = way.ask("MemberList").members
-    way.ask("MemberUpdate", ID=member.ID, peerURLs=member.peerURLs)
-    way.ask("MemberUpdate", ID=404, peerURLs=["http://127.0.0.1:1"])
-    way.ask("MemberAdd", peerURLs=["not a URL"])
-    way.ask("MemberRemove", ID=404)
-    way.ask("MemberPromote", Flaw.PROMOTE, ID=member.ID)
+def exercise_membership(recorder: RecordingClient) -> None:
+    [member] = recorder.call("MemberList").members
+    recorder.call("MemberUpdate", ID=member.ID, peerURLs=member.peerURLs)
+    recorder.call("MemberUpdate", ID=404, peerURLs=["http://127.0.0.1:1"])
+    recorder.call("MemberAdd", peerURLs=["not a URL"])
+    recorder.call("MemberRemove", ID=404)
+    recorder.call("MemberPromote", EtcdProxyBug.PROMOTE, ID=member.ID)
 
 
-def maintenance(way: Way) -> None:
+def exercise_maintenance(recorder: RecordingClient) -> None:
     # etcd may set its storage version only 4 s after its start, which would change the status.
-    wait_for(lambda: way.behind("Status").storageVersion == "3.7.0", "storage version")
-    member = way.ask("Status").header.member_id
-    way.behind("Compact", revision=way.start, physical=True)
-    way.ask("Hash")
-    way.ask("HashKV")
-    way.ask("HashKV", revision=1 << 40)
-    way.ask("Alarm", action="ACTIVATE", memberID=member, alarm="NOSPACE")
-    way.ask("Put", Flaw.CODE, key=b"a")
-    way.ask("Alarm", action="DEACTIVATE", memberID=member, alarm="NOSPACE")
-    way.ask("Defragment")
-    way.ask("MoveLeader", targetID=member)
-    way.ask("MoveLeader", targetID=404)
-    way.ask("Downgrade", action="VALIDATE", version="3.0")
-    _snapshot(way)
+    wait_for(lambda: recorder.call_directly("Status").storageVersion == "3.7.0", "storage version")
+    member = recorder.call("Status").header.member_id
+    recorder.call_directly("Compact", revision=recorder.start_revision, physical=True)
+    recorder.call("Hash")
+    recorder.call("HashKV")
+    recorder.call("HashKV", revision=1 << 40)
+    recorder.call("Alarm", action="ACTIVATE", memberID=member, alarm="NOSPACE")
+    recorder.call("Put", EtcdProxyBug.CODE, key=b"a")
+    recorder.call("Alarm", action="DEACTIVATE", memberID=member, alarm="NOSPACE")
+    recorder.call("Defragment")
+    recorder.call("MoveLeader", targetID=member)
+    recorder.call("MoveLeader", targetID=404)
+    recorder.call("Downgrade", action="VALIDATE", version="3.0")
+    _record_snapshot(recorder)
 
 
-def _snapshot(way: Way) -> None:
+def _record_snapshot(recorder: RecordingClient) -> None:
     try:
-        parts = way.client.collect(RPCS["Snapshot"].path, b"", metadata=way.metadata)
+        chunks = recorder.client.collect_stream(
+            RPCS["Snapshot"].path, b"", metadata=recorder.metadata
+        )
     except grpc.RpcError as error:
-        way.note("Snapshot", (error.code().name, error.details()))
+        recorder.record_result("Snapshot", (error.code().name, error.details()))
         return
-    data = b"".join(pb.SnapshotResponse.FromString(part).blob for part in parts)
-    way.note("Snapshot", hashlib.sha256(data[:-32]).digest() == data[-32:])
+    data = b"".join(pb.SnapshotResponse.FromString(chunk).blob for chunk in chunks)
+    recorder.record_result("Snapshot", hashlib.sha256(data[:-32]).digest() == data[-32:])
 
 
-def users(way: Way) -> None:
-    way.ask("AuthEnable")
+def exercise_auth(recorder: RecordingClient) -> None:
+    recorder.call("AuthEnable")
     for name in ("root", "reader"):
-        way.ask("UserAdd", name=name, password="old")
-        way.ask("UserChangePassword", name=name, password="secret")
-        way.ask("RoleAdd", name=name)
-        way.ask("UserGrantRole", user=name, role=name)
+        recorder.call("UserAdd", name=name, password="old")
+        recorder.call("UserChangePassword", name=name, password="secret")
+        recorder.call("RoleAdd", name=name)
+        recorder.call("UserGrantRole", user=name, role=name)
     for key in (b"open", b"tenant/open"):  # permissions are not relative to the namespace
-        way.ask("RoleGrantPermission", name="reader", perm={"key": key})
-    way.ask("AuthEnable")
-    way.ask("Authenticate", name="root", password="wrong")
-    way.log_in("root")
-    _as_root(way)
-    way.log_in("reader")
-    way.ask("Range", key=b"open")
-    with Watching(way) as stream:
+        recorder.call("RoleGrantPermission", name="reader", perm={"key": key})
+    recorder.call("AuthEnable")
+    recorder.call("Authenticate", name="root", password="wrong")
+    recorder.log_in("root")
+    _send_root_requests(recorder)
+    recorder.log_in("reader")
+    recorder.call("Range", key=b"open")
+    with RecordingWatchStream(recorder) as stream:
         stream.create(key=b"open")
-    _without_permission(way)
+    _send_unauthorized_requests(recorder)
     for metadata in ([], [("token", "forged.1")]):
-        way.metadata = metadata
-        _without_permission(way)
-    way.log_in("root")
-    way.ask("AuthDisable")
-    way.metadata = []
-    way.ask("RoleRevokePermission", role="reader", key=b"open")
+        recorder.metadata = metadata
+        _send_unauthorized_requests(recorder)
+    recorder.log_in("root")
+    recorder.call("AuthDisable")
+    recorder.metadata = []
+    recorder.call("RoleRevokePermission", role="reader", key=b"open")
     for name in ("root", "reader"):
-        way.ask("UserRevokeRole", name=name, role=name)
-        way.ask("RoleDelete", role=name)
-        way.ask("UserDelete", name=name)
+        recorder.call("UserRevokeRole", name=name, role=name)
+        recorder.call("RoleDelete", role=name)
+        recorder.call("UserDelete", name=name)
 
 
-def _as_root(way: Way) -> None:
+def _send_root_requests(recorder: RecordingClient) -> None:
     for method in ("AuthStatus", "UserList", "RoleList"):
-        way.ask(method)
-    way.ask("UserGet", name="reader")
-    way.ask("RoleGet", role="reader")
-    way.ask("LeaseGrant", ID=1, TTL=600)
-    way.ask("Campaign", name=b"election", lease=1)
-    way.ask("LeaseRevoke", ID=1)
-    way.ask("Put", key=b"secret", value=b"1")
-    way.ask("Range", key=b"secret", serializable=True)
-    _snapshot(way)
+        recorder.call(method)
+    recorder.call("UserGet", name="reader")
+    recorder.call("RoleGet", role="reader")
+    recorder.call("LeaseGrant", ID=1, TTL=600)
+    recorder.call("Campaign", name=b"election", lease=1)
+    recorder.call("LeaseRevoke", ID=1)
+    recorder.call("Put", key=b"secret", value=b"1")
+    recorder.call("Range", key=b"secret", serializable=True)
+    _record_snapshot(recorder)
 
 
-def _without_permission(way: Way) -> None:
-    found = way.ask("Range", Flaw.SHARED_CACHE, key=b"secret", serializable=True)
-    way.note("number of keys", len(found.kvs), Flaw.SHARED_CACHE)
-    way.ask("Range", Flaw.CODE, key=b"secret")
-    way.ask("Put", Flaw.CODE, key=b"open")
-    way.ask("UserList")
-    way.ask("Defragment")
-    _snapshot(way)
-    with Watching(way) as stream:
-        stream.create(Flaw.REASON, key=b"secret")
+def _send_unauthorized_requests(recorder: RecordingClient) -> None:
+    response = recorder.call("Range", EtcdProxyBug.SHARED_CACHE, key=b"secret", serializable=True)
+    recorder.record_result("number of keys", len(response.kvs), EtcdProxyBug.SHARED_CACHE)
+    recorder.call("Range", EtcdProxyBug.CODE, key=b"secret")
+    recorder.call("Put", EtcdProxyBug.CODE, key=b"open")
+    recorder.call("UserList")
+    recorder.call("Defragment")
+    _record_snapshot(recorder)
+    with RecordingWatchStream(recorder) as stream:
+        stream.create(EtcdProxyBug.REASON, key=b"secret")
 
 
-def enable_authentication(way: Way) -> None:
-    way.behind("UserAdd", name="root", password="secret")
-    way.behind("UserGrantRole", user="root", role="root")
-    way.behind("AuthEnable")
+def enable_authentication(recorder: RecordingClient) -> None:
+    recorder.call_directly("UserAdd", name="root", password="secret")
+    recorder.call_directly("UserGrantRole", user="root", role="root")
+    recorder.call_directly("AuthEnable")
 
 
-def streams_with_a_token(way: Way) -> None:
-    enable_authentication(way)
-    way.log_in("root")
-    way.ask("LeaseGrant", ID=1, TTL=600)
-    way.ask("Campaign", name=b"election", lease=1)
-    way.ask("Observe", Flaw.STREAM_TOKEN, name=b"election")
-    _renew(way, Flaw.STREAM_TOKEN)
-    way.ask("LeaseRevoke", ID=1)
-    way.behind("AuthDisable")
-    way.metadata = []
-    way.behind("UserDelete", name="root")
+def exercise_authenticated_streams(recorder: RecordingClient) -> None:
+    enable_authentication(recorder)
+    recorder.log_in("root")
+    recorder.call("LeaseGrant", ID=1, TTL=600)
+    recorder.call("Campaign", name=b"election", lease=1)
+    recorder.call("Observe", EtcdProxyBug.STREAM_TOKEN, name=b"election")
+    _renew_lease(recorder, EtcdProxyBug.STREAM_TOKEN)
+    recorder.call("LeaseRevoke", ID=1)
+    recorder.call_directly("AuthDisable")
+    recorder.metadata = []
+    recorder.call_directly("UserDelete", name="root")
 
 
-STORIES = [keys, cache, leases, watches, locks, cluster, maintenance, users, streams_with_a_token]
+SCENARIOS = [
+    exercise_kv,
+    exercise_cache,
+    exercise_leases,
+    exercise_watches,
+    exercise_locks,
+    exercise_membership,
+    exercise_maintenance,
+    exercise_auth,
+    exercise_authenticated_streams,
+]

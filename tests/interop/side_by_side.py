@@ -18,40 +18,40 @@ PORT = int(sys.argv[1])
 ENDPOINT = f"127.0.0.1:{PORT}"
 
 
-def read_by_grpcio(key: bytes) -> bytes:
+def read_with_grpcio(key: bytes) -> bytes:
     """With the messages of aetcd, in the pool that all generated modules share."""
     with grpc.insecure_channel(ENDPOINT) as channel:
-        ask = channel.unary_unary(
+        range_stub = channel.unary_unary(
             "/etcdserverpb.KV/Range",
             request_serializer=rpc.RangeRequest.SerializeToString,
             response_deserializer=rpc.RangeResponse.FromString,
         )
-        return ask(rpc.RangeRequest(key=key), timeout=10).kvs[0].value
+        return range_stub(rpc.RangeRequest(key=key), timeout=10).kvs[0].value
 
 
-async def use_both() -> None:
+async def use_both_clients() -> None:
     async with (
-        AsyncClient(ENDPOINT) as ours,
-        aetcd.Client("127.0.0.1", PORT) as theirs,
-        ours.watch(prefix="by/") as changes,
+        AsyncClient(ENDPOINT) as kvorum_client,
+        aetcd.Client("127.0.0.1", PORT) as aetcd_client,
+        kvorum_client.watch(prefix="by/") as changes,
     ):
-        seen = aiter(await theirs.watch_prefix(b"by/"))
-        await ours.put("by/kvorum", "1")
-        await theirs.put(b"by/aetcd", b"2")
-        assert (await theirs.get(b"by/kvorum")).value == b"1"
-        assert (await ours.get("by/aetcd", default="")).text == "2"
+        aetcd_events = aiter(await aetcd_client.watch_prefix(b"by/"))
+        await kvorum_client.put("by/kvorum", "1")
+        await aetcd_client.put(b"by/aetcd", b"2")
+        assert (await aetcd_client.get(b"by/kvorum")).value == b"1"
+        assert (await kvorum_client.get("by/aetcd", default="")).text == "2"
         for key in ("by/kvorum", "by/aetcd"):
             assert (await anext(changes)).key == key
-            assert (await anext(seen)).kv.key == key.encode()
+            assert (await anext(aetcd_events)).kv.key == key.encode()
 
 
 with Client(ENDPOINT) as db:
     db.delete(prefix="by/")
     for _ in range(2):  # the second time beside the threads that grpcio has left
-        asyncio.run(use_both())
+        asyncio.run(use_both_clients())
         with db.lock("side by side") as lock:
-            is_there: Condition = Key("by/kvorum").value == "1"
-            assert db.commit(Put("by/lock", "3"), when=[is_there, lock])
-        assert read_by_grpcio(b"by/lock") == b"3"
+            has_value: Condition = Key("by/kvorum").value == "1"
+            assert db.commit(Put("by/lock", "3"), when=[has_value, lock])
+        assert read_with_grpcio(b"by/lock") == b"3"
         assert [entry.text for entry in db.range(prefix="by/")] == ["2", "1", "3"]
 print("all work")

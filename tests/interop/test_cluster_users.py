@@ -8,94 +8,94 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.auth.pair import FLAGS, tls_flags
-from tests.harness.binaries import Binaries
-from tests.harness.certificates import Authority
-from tests.harness.cluster_ctl import ClusterPair, ClusterSide
-from tests.harness.ctl import Run, run
-from tests.harness.member import Member, MemberFactory
+from tests.e2e.auth.pair import SERVER_FLAGS, make_client_cert_auth_flags
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.certificates import CertificateAuthority
+from tests.harness.cluster_ctl import ClusterComparator, ClusterEtcdctlRunner
+from tests.harness.ctl import EtcdctlCommand, ctl_command
+from tests.harness.member import MemberFactory, MemberProcess
 from tests.interop.stories import AUTH
 
 
-class CertifiedSide(ClusterSide):
+class CertAuthCluster(ClusterEtcdctlRunner):
     """Its members also take clients by TLS, at the same ports, and know them by the common names of
     their certificates."""
 
     tls_flags: Sequence[str] = ()
 
-    def plan(self, name: str, binary: Path | None = None) -> Member:
-        member = super().plan(name, binary)
-        member.flags += FLAGS
+    def create_member(self, name: str, binary: Path | None = None) -> MemberProcess:
+        member = super().create_member(name, binary)
+        member.flags += SERVER_FLAGS
         if self.tls_flags:
-            both = f"http://{member.endpoint},https://{member.endpoint}"
-            member.flags += [f"--listen-client-urls={both}", *self.tls_flags]
+            urls = f"http://{member.endpoint},https://{member.endpoint}"
+            member.flags += [f"--listen-client-urls={urls}", *self.tls_flags]
         return member
 
 
-def by_certificate(authority: Authority) -> list[Run]:
+def build_cert_auth_commands(ca: CertificateAuthority) -> list[EtcdctlCommand]:
     """The commands of users who are known by their certificates."""
 
-    def known(name: str) -> tuple[str, ...]:
-        pair = authority.issue(name, file=name or "nameless")
-        return f"--cacert={authority.ca}", f"--cert={pair.cert}", f"--key={pair.key}"
+    def make_cert_flags(name: str) -> tuple[str, ...]:
+        pair = ca.issue(name, file=name or "nameless")
+        return f"--cacert={ca.ca_file}", f"--cert={pair.cert}", f"--key={pair.key}"
 
-    root, ann, eve, nameless = map(known, ("root", "ann", "eve", ""))
+    root, ann, eve, nameless = map(make_cert_flags, ("root", "ann", "eve", ""))
     return [
-        run(*root, "user", "add", "root", "--no-password"),
-        run(*root, "user", "add", "ann", "--no-password"),
-        run(*root, "user", "add", "bob:pw"),
-        run(*root, "role", "add", "reader"),
-        run(*root, "role", "grant-permission", "reader", "read", "open/", "--prefix"),
-        run(*root, "user", "grant-role", "root", "root"),
-        run(*root, "user", "grant-role", "ann", "reader"),
-        run(*root, "auth", "enable"),
-        run(*root, "put", "open/x", "1"),
-        run(*root, "put", "closed", "1"),
-        run(*ann, "get", "open/x"),
-        run(*ann, "get", "open/", "--prefix"),
-        run(*ann, "get", "open/", "--from-key"),
-        run(*ann, "get", "closed"),
-        run(*ann, "put", "open/x", "2"),
-        run(*ann, "txn", "--interactive=false", stdin="\n\nget open/x\n\nget closed\n\n"),
-        run(*ann, "watch", "closed"),
-        run(*ann, "user", "get", "ann"),
-        run(*ann, "user", "get", "root"),
-        run(*ann, "role", "list"),
-        run(*ann, "lease", "list"),
-        run(*ann, "compact", "2"),
-        run(*ann, "--user=bob:pw", "get", "open/x"),  # a token says more than a certificate
-        run(*eve, "get", "open/x"),
-        run(*eve, "user", "list"),
-        run(*nameless, "get", "open/x"),
-        run("get", "open/x"),
-        run(*root, "user", "revoke-role", "ann", "reader"),
-        run(*ann, "get", "open/x"),
-        run(*root, "auth", "disable"),
-        run(*nameless, "get", "open/x"),
+        ctl_command(*root, "user", "add", "root", "--no-password"),
+        ctl_command(*root, "user", "add", "ann", "--no-password"),
+        ctl_command(*root, "user", "add", "bob:pw"),
+        ctl_command(*root, "role", "add", "reader"),
+        ctl_command(*root, "role", "grant-permission", "reader", "read", "open/", "--prefix"),
+        ctl_command(*root, "user", "grant-role", "root", "root"),
+        ctl_command(*root, "user", "grant-role", "ann", "reader"),
+        ctl_command(*root, "auth", "enable"),
+        ctl_command(*root, "put", "open/x", "1"),
+        ctl_command(*root, "put", "closed", "1"),
+        ctl_command(*ann, "get", "open/x"),
+        ctl_command(*ann, "get", "open/", "--prefix"),
+        ctl_command(*ann, "get", "open/", "--from-key"),
+        ctl_command(*ann, "get", "closed"),
+        ctl_command(*ann, "put", "open/x", "2"),
+        ctl_command(*ann, "txn", "--interactive=false", stdin="\n\nget open/x\n\nget closed\n\n"),
+        ctl_command(*ann, "watch", "closed"),
+        ctl_command(*ann, "user", "get", "ann"),
+        ctl_command(*ann, "user", "get", "root"),
+        ctl_command(*ann, "role", "list"),
+        ctl_command(*ann, "lease", "list"),
+        ctl_command(*ann, "compact", "2"),
+        ctl_command(*ann, "--user=bob:pw", "get", "open/x"),  # a token says more than a certificate
+        ctl_command(*eve, "get", "open/x"),
+        ctl_command(*eve, "user", "list"),
+        ctl_command(*nameless, "get", "open/x"),
+        ctl_command("get", "open/x"),
+        ctl_command(*root, "user", "revoke-role", "ann", "reader"),
+        ctl_command(*ann, "get", "open/x"),
+        ctl_command(*root, "auth", "disable"),
+        ctl_command(*nameless, "get", "open/x"),
     ]
 
 
-@pytest.mark.parametrize("by", ["password", "certificate"])
-def test_etcdctl_prints_what_it_prints_for_etcds(
+@pytest.mark.parametrize("auth_method", ["password", "certificate"])
+def test_etcdctl_auth_output_matches_etcd(
     members: MemberFactory,
-    reference: Binaries,
-    new_etcd: Path,
+    etcd35: EtcdBinaries,
+    etcd37_binary: Path,
     kvorum: Path,
     tmp_path: Path,
-    by: str,
+    auth_method: str,
 ) -> None:
     """The same commands, put to all members in turn."""
-    authority = Authority(tmp_path / "tls")
-    flags = tls_flags(authority) if by == "certificate" else []
+    ca = CertificateAuthority(tmp_path / "tls")
+    flags = make_client_cert_auth_flags(ca) if auth_method == "certificate" else []
     sides = []
-    for name, ours in (("old", new_etcd), ("new", kvorum)):
-        side = CertifiedSide(members, ours, reference.etcdctl, tmp_path / name)
+    for name, binary in (("old", etcd37_binary), ("new", kvorum)):
+        side = CertAuthCluster(members, binary, etcd35.etcdctl, tmp_path / name)
         side.tls_flags = flags
-        side.start("abc", b=new_etcd)
+        side.start("abc", b=etcd37_binary)
         sides.append(side)
-    pair = ClusterPair(*sides)
-    steps = AUTH if by == "password" else by_certificate(authority)
+    pair = ClusterComparator(*sides)
+    steps = AUTH if auth_method == "password" else build_cert_auth_commands(ca)
     for number, step in enumerate(steps):
         # On a busy machine the usual 5 s may be over on one side alone.
-        patient = "@" + "abc"[number % 3], "--command-timeout=60s", "--dial-timeout=60s"
-        pair.play(replace(step, args=(*patient, *step.args)))
+        options = "@" + "abc"[number % 3], "--command-timeout=60s", "--dial-timeout=60s"
+        pair.compare_commands(replace(step, args=(*options, *step.args)))

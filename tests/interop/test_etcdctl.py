@@ -9,61 +9,63 @@ import pytest
 from _pytest.mark import ParameterSet
 
 from kvorum.common.pb import etcdserverpb as pb
-from tests.harness.binaries import Binaries
-from tests.harness.ctl import Run, Side
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.ctl import EtcdctlCommand, EtcdctlRunner
 from tests.harness.member import MemberFactory
-from tests.harness.rpc import ALARM, PUT, Client
-from tests.interop.stories import STORIES, TO_COME
+from tests.harness.rpc import ALARM, PUT, GrpcClient
+from tests.interop.stories import SCENARIOS, UNIMPLEMENTED_SCENARIOS
 
 
-class Pair:
+class ServerPair:
     """The reference and the tested server, with the same commands run on both."""
 
-    def __init__(self, sides: list[Side]) -> None:
+    def __init__(self, sides: list[EtcdctlRunner]) -> None:
         self.sides = sides
         self._pool = ThreadPoolExecutor(len(sides))
 
-    def play(self, step: Run) -> None:
-        old, new = self._pool.map(lambda side: side.play(step), self.sides)
-        assert new == old, f"etcdctl {' '.join(step.args)}"
+    def run_and_compare(self, step: EtcdctlCommand) -> None:
+        expected, actual = self._pool.map(lambda side: side.run_command(step), self.sides)
+        assert actual == expected, f"etcdctl {' '.join(step.args)}"
 
 
 @pytest.fixture(scope="module")
 def pair(
     module_members: MemberFactory,
-    reference: Binaries,
+    etcd35: EtcdBinaries,
     kvorum: Path,
     tmp_path_factory: pytest.TempPathFactory,
-) -> Pair:
+) -> ServerPair:
     members = [
-        module_members(binary, flags=["--bcrypt-cost=4"]) for binary in (reference.etcd, kvorum)
+        module_members(binary, flags=["--bcrypt-cost=4"]) for binary in (etcd35.etcd, kvorum)
     ]
     for member in members:
         member.spawn()
     sides = []
     for member in members:
         member.wait_ready()
-        side = Side(reference.etcdctl, member, tmp_path_factory.mktemp("etcdctl"))
-        side.learn_ids()
+        side = EtcdctlRunner(etcd35.etcdctl, member, tmp_path_factory.mktemp("etcdctl"))
+        side.mask_server_ids()
         sides.append(side)
-    return Pair(sides)
+    return ServerPair(sides)
 
 
-def _story(name: str) -> ParameterSet:
-    if name not in TO_COME:
+def _make_scenario_param(name: str) -> ParameterSet:
+    if name not in UNIMPLEMENTED_SCENARIOS:
         return pytest.param(name)
-    return pytest.param(name, marks=pytest.mark.xfail(reason=f"to come: {TO_COME[name]}"))
+    return pytest.param(
+        name, marks=pytest.mark.xfail(reason=f"to come: {UNIMPLEMENTED_SCENARIOS[name]}")
+    )
 
 
-@pytest.mark.parametrize("story", [_story(name) for name in STORIES])
-def test_etcdctl_prints_the_same(pair: Pair, story: str) -> None:
-    for step in STORIES[story]:
-        pair.play(step)
+@pytest.mark.parametrize("scenario", [_make_scenario_param(name) for name in SCENARIOS])
+def test_etcdctl_output_matches_etcd(pair: ServerPair, scenario: str) -> None:
+    for step in SCENARIOS[scenario]:
+        pair.run_and_compare(step)
 
 
-def test_a_full_store_refuses_until_it_is_disarmed(pair: Pair) -> None:
+def test_nospace_alarm_rejects_writes_until_disarmed(pair: ServerPair) -> None:
     for side in pair.sides:
-        with Client(side.member.endpoint) as client:
+        with GrpcClient(side.member.endpoint) as client:
             alarm = {"action": pb.AlarmRequest.ACTIVATE, "alarm": pb.NOSPACE}
             member_id = client.call(PUT, key=b"full").header.member_id
             client.call(ALARM, memberID=member_id, **alarm)
@@ -78,14 +80,14 @@ def test_a_full_store_refuses_until_it_is_disarmed(pair: Pair) -> None:
         ("alarm", "list"),
         ("put", "full", "1"),
     ):
-        pair.play(Run(args))
+        pair.run_and_compare(EtcdctlCommand(args))
 
 
-def test_a_difference_would_be_noticed(pair: Pair) -> None:
+def test_comparison_detects_different_values(pair: ServerPair) -> None:
     """The comparison is not so lenient that it lets one wrong byte of a value pass."""
     for side, value in zip(pair.sides, (b"1", b"2"), strict=True):
-        with Client(side.member.endpoint) as client:
+        with GrpcClient(side.member.endpoint) as client:
             client.call(PUT, key=b"planted", value=value)
-    for form in ("simple", "json", "fields", "protobuf"):
+    for output_format in ("simple", "json", "fields", "protobuf"):
         with pytest.raises(AssertionError, match="etcdctl get planted"):
-            pair.play(Run(("get", "planted", "-w", form)))
+            pair.run_and_compare(EtcdctlCommand(("get", "planted", "-w", output_format)))

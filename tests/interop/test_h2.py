@@ -13,34 +13,34 @@ from typing import Any
 import pytest
 
 from kvorum.common.h2.core import RpcError
-from kvorum.common.net.credentials import Credentials
-from kvorum.common.net.tls.acceptor import Acceptor
-from kvorum.common.net.tls.rules import Rules
-from tests.harness.certificates import Authority
-from tests.harness.channels import Channel
-from tests.harness.loops import story, until
-from tests.harness.streams import messages, server_stream
-from tests.integration.common.h2.h2site import serving
+from kvorum.common.net.credentials import TlsCredentials
+from kvorum.common.net.tls.acceptor import TlsAcceptor
+from kvorum.common.net.tls.rules import TlsConfig
+from tests.harness.certificates import CertificateAuthority
+from tests.harness.channels import GrpcChannel
+from tests.harness.loops import async_test, poll_until
+from tests.harness.streams import iter_stream_messages, open_server_stream
+from tests.integration.common.h2.h2site import run_sample_server
 
 pytest.importorskip("grpc", reason="grpcio is not installed")
 
-PROGRAMS = Path(__file__).with_name("h2_programs.py")
+GRPCIO_SCRIPT = Path(__file__).with_name("h2_programs.py")
 
 
-async def output(*command: str) -> str:
+async def run_command(*command: str) -> str:
     process = await asyncio.create_subprocess_exec(
         *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
     )
-    out, _ = await process.communicate()
-    assert process.returncode == 0, out.decode()
-    return out.decode()
+    stdout, _ = await process.communicate()
+    assert process.returncode == 0, stdout.decode()
+    return stdout.decode()
 
 
-def told(text: str) -> list[dict[str, Any]]:
+def parse_json_lines(text: str) -> list[dict[str, Any]]:
     return [json.loads(line) for line in text.splitlines() if line.startswith("{")]
 
 
-EXPECTED = [
+EXPECTED_CLIENT_OUTPUT = [
     {"unary": [0, 1, 1000, 16379, 70_000, 2_000_000]},
     {"many": sum(range(300))},
     {"gzip": 100_000},
@@ -59,33 +59,33 @@ EXPECTED = [
 ]
 
 
-@story
-async def test_a_grpcio_client() -> None:
-    async with serving() as site:
-        target = f"127.0.0.1:{site.port}"
-        text = await output(sys.executable, str(PROGRAMS), "call", target)
-        assert told(text) == EXPECTED
-        await until(lambda: len(site.cancelled) >= 2)
-        assert len(site.server.links) == 0
-        assert not site.reports
+@async_test
+async def test_server_works_with_grpcio_client() -> None:
+    async with run_sample_server() as fixture:
+        target = f"127.0.0.1:{fixture.port}"
+        text = await run_command(sys.executable, str(GRPCIO_SCRIPT), "call", target)
+        assert parse_json_lines(text) == EXPECTED_CLIENT_OUTPUT
+        await poll_until(lambda: len(fixture.canceled_calls) >= 2)
+        assert len(fixture.server.connections) == 0
+        assert not fixture.reported_errors
 
 
-@story
-async def test_a_grpcio_client_over_tls(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
-    cert, key, _ = authority.issue()
-    rules = Rules(cert_file=cert, key_file=key, wants_certificate=False)
-    acceptor = Acceptor(Credentials(rules, accepting=True), "client")
-    async with serving(accept=acceptor.accept) as site:
-        target = f"localhost:{site.port}"
-        text = await output(sys.executable, str(PROGRAMS), "call", target, authority.ca)
-        assert told(text) == EXPECTED
+@async_test
+async def test_server_works_with_grpcio_client_over_tls(tmp_path: Path) -> None:
+    ca = CertificateAuthority(tmp_path)
+    cert, key, _ = ca.issue()
+    policy = TlsConfig(cert_file=cert, key_file=key, verify_peer=False)
+    acceptor = TlsAcceptor(TlsCredentials(policy, server_side=True), "client")
+    async with run_sample_server(accept=acceptor.wrap_protocol_factory) as fixture:
+        target = f"localhost:{fixture.port}"
+        text = await run_command(sys.executable, str(GRPCIO_SCRIPT), "call", target, ca.ca_file)
+        assert parse_json_lines(text) == EXPECTED_CLIENT_OUTPUT
 
 
 @asynccontextmanager
-async def grpcio_server(*options: str) -> AsyncIterator[tuple[int, asyncio.StreamReader]]:
+async def run_grpcio_server(*options: str) -> AsyncIterator[tuple[int, asyncio.StreamReader]]:
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, str(PROGRAMS), "serve", *options),
+        *(sys.executable, str(GRPCIO_SCRIPT), "serve", *options),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
     )
@@ -100,29 +100,32 @@ async def grpcio_server(*options: str) -> AsyncIterator[tuple[int, asyncio.Strea
 
 
 @pytest.mark.parametrize("options", [(), ("gzip",)], ids=["plain", "gzip"])
-@story
-async def test_our_client_with_a_grpcio_server(options: tuple[str, ...]) -> None:
-    async with grpcio_server(*options) as (port, out), Channel("127.0.0.1", port) as channel:
+@async_test
+async def test_client_works_with_grpcio_server(options: tuple[str, ...]) -> None:
+    async with (
+        run_grpcio_server(*options) as (port, stdout),
+        GrpcChannel("127.0.0.1", port) as channel,
+    ):
         sizes = [0, 1, 1000, 16379, 70_000, 2_000_000]
-        answers = [await channel.unary("/t.S/Now", b"x" * size, timeout=10) for size in sizes]
-        assert [len(answer) for answer in answers] == sizes
-        many = [channel.unary("/t.S/Now", b"%d" % n) for n in range(300)]
-        assert await asyncio.gather(*many) == [b"%d" % n for n in range(300)]
+        responses = [await channel.unary("/t.S/Now", b"x" * size, timeout=10) for size in sizes]
+        assert [len(response) for response in responses] == sizes
+        calls = [channel.unary("/t.S/Now", b"%d" % n) for n in range(300)]
+        assert await asyncio.gather(*calls) == [b"%d" % n for n in range(300)]
         with pytest.raises(RpcError, match="DATA_LOSS: gone: wörld"):
             await channel.unary("/t.S/Fail", "wörld".encode())
         with pytest.raises(RpcError, match="UNIMPLEMENTED"):
             await channel.unary("/t.S/None", b"")
-        async with await channel.stream("/t.S/Echo") as both:
+        async with await channel.open_stream("/t.S/Echo") as stream:
             for size in (0, 1, 100_000):
-                await both.send(b"y" * size)
-                assert await both.recv() == b"y" * size
-            await both.end()
-            assert await both.recv() is None
-        call = await server_stream(channel, "/t.S/Count", b"3000")
-        assert [int(message) async for message in messages(call)] == list(range(3000))
-        call = await server_stream(channel, "/t.S/Now", b"abc")
-        assert [message async for message in messages(call)] == [b"abc"]
-        line = asyncio.create_task(out.readline())
+                await stream.send(b"y" * size)
+                assert await stream.recv() == b"y" * size
+            await stream.close_send()
+            assert await stream.recv() is None
+        call = await open_server_stream(channel, "/t.S/Count", b"3000")
+        assert [int(message) async for message in iter_stream_messages(call)] == list(range(3000))
+        call = await open_server_stream(channel, "/t.S/Now", b"abc")
+        assert [message async for message in iter_stream_messages(call)] == [b"abc"]
+        line = asyncio.create_task(stdout.readline())
         while not line.done():  # grpcio starts no handler for a call that has already expired
             with pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):
                 await channel.unary("/t.S/Wait", b"", timeout=0.1)

@@ -15,176 +15,189 @@ import pytest
 
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import v3electionpb as electionpb
-from tests.harness.binaries import Binaries
-from tests.harness.cluster_ctl import ClusterSide
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.cluster_ctl import ClusterEtcdctlRunner
 from tests.harness.rpc import (
     LEASE_GRANT,
     LEASE_REVOKE,
     LOCK,
     RANGE,
     UNLOCK,
-    Client,
-    Reply,
-    Rpc,
-    RpcFailed,
+    GrpcClient,
+    RpcFailedError,
+    RpcMethod,
+    RpcResult,
 )
 from tests.harness.wait import wait_for
 
-CLIENTS = 10
-ROUNDS = 3
-CAMPAIGN = Rpc(
+CLIENT_COUNT = 10
+ROUNDS_PER_CLIENT = 3
+CAMPAIGN = RpcMethod(
     "/v3electionpb.Election/Campaign", electionpb.CampaignRequest, electionpb.CampaignResponse
 )
-RESIGN = Rpc("/v3electionpb.Election/Resign", electionpb.ResignRequest, electionpb.ResignResponse)
+RESIGN = RpcMethod(
+    "/v3electionpb.Election/Resign", electionpb.ResignRequest, electionpb.ResignResponse
+)
 
 
-class Turn(NamedTuple):
+class HeldLock(NamedTuple):
     """What somebody has who was told that it is their turn."""
 
     key: bytes
-    give_back: Callable[[], object]
+    release: Callable[[], object]
 
 
-class Contest:
+class LockWorkload:
     """Who holds the lock, as the clients see it. A key's place in the queue is its revision."""
 
-    def __init__(self, side: ClusterSide) -> None:
+    def __init__(self, side: ClusterEtcdctlRunner) -> None:
         self.side = side
         self.holders: list[int] = []
-        self.places: list[int] = []
-        self._guard = threading.Lock()
-        self.clients = {name: Client(member.endpoint) for name, member in side.members.items()}
+        self.holder_revisions: list[int] = []
+        self._mutex = threading.Lock()
+        self.clients = {name: GrpcClient(member.endpoint) for name, member in side.members.items()}
 
-    def ask(self, first: int, rpc: Rpc, **fields: Any) -> Any:
+    def call(self, first_member: int, rpc: RpcMethod, **fields: Any) -> Any:
         """An answer of some member, beginning with one."""
         message = rpc.request(**fields).SerializeToString()
         names = "abc"
 
-        def answer() -> Reply | None:
+        def try_members() -> RpcResult | None:
             for offset in range(3):
-                name = names[(first + offset) % 3]
+                name = names[(first_member + offset) % 3]
                 if self.side.members[name].running:
-                    reply = self.clients[name].raw(rpc.path, message)
+                    reply = self.clients[name].call_raw(rpc.path, message)
                     # An earlier attempt may have taken effect just before its member was killed.
                     if reply.ok or "not found" in reply.details or "exists" in reply.details:
                         return reply
             return None
 
-        reply = wait_for(answer, f"an answer to {rpc.path}", timeout=40)
+        reply = wait_for(try_members, f"an answer to {rpc.path}", timeout=40)
         return rpc.response.FromString(reply.body)
 
     # Whoever locks and whoever campaigns under a name stand in one queue.
 
-    def lock(self, first: int, lease: int) -> Turn:
-        key = self.ask(first, LOCK, name=b"l", lease=lease).key
-        return Turn(key, lambda: self.ask(first, UNLOCK, key=key))
+    def lock(self, first_member: int, lease: int) -> HeldLock:
+        key = self.call(first_member, LOCK, name=b"l", lease=lease).key
+        return HeldLock(key, lambda: self.call(first_member, UNLOCK, key=key))
 
-    def campaign(self, first: int, lease: int) -> Turn:
-        leader = self.ask(first, CAMPAIGN, name=b"l", lease=lease).leader
-        return Turn(leader.key, lambda: self.ask(first, RESIGN, leader=leader))
+    def campaign(self, first_member: int, lease: int) -> HeldLock:
+        leader = self.call(first_member, CAMPAIGN, name=b"l", lease=lease).leader
+        return HeldLock(leader.key, lambda: self.call(first_member, RESIGN, leader=leader))
 
-    def queue(self) -> Any:
+    def list_queue(self) -> Any:
         """The keys that are there, which are those with living leases, in their order."""
         order = {"sort_target": pb.RangeRequest.CREATE, "sort_order": pb.RangeRequest.ASCEND}
-        return self.ask(0, RANGE, key=b"l/", range_end=b"l0", **order).kvs
+        return self.call(0, RANGE, key=b"l/", range_end=b"l0", **order).kvs
 
-    def wait_length(self, length: int) -> None:
-        wait_for(lambda: len(self.queue()) == length, f"{length} in the queue")
+    def wait_for_queue_length(self, length: int) -> None:
+        wait_for(lambda: len(self.list_queue()) == length, f"{length} in the queue")
 
-    def place(self, turn: Turn) -> int:
+    def verify_holder(self, held_lock: HeldLock) -> int:
         """That of somebody whose turn it is: nobody with a living lease is before them."""
-        oldest = self.queue()[0]
-        assert oldest.key == turn.key
+        oldest = self.list_queue()[0]
+        assert oldest.key == held_lock.key
         return int(oldest.create_revision)
 
-    def take_part(self, number: int) -> None:
+    def run_client(self, number: int) -> None:
         """Wait for a turn, and give it back, some of the time by the end of the lease."""
-        enter = self.campaign if number % 2 else self.lock
-        for round_ in range(ROUNDS):
+        acquire = self.campaign if number % 2 else self.lock
+        for round_ in range(ROUNDS_PER_CLIENT):
             lease = 1000 * (number + 1) + round_
-            self.ask(number, LEASE_GRANT, ID=lease, TTL=120)
-            turn = enter(number, lease)
-            self.hold(number, self.place(turn))
+            self.call(number, LEASE_GRANT, ID=lease, TTL=120)
+            held_lock = acquire(number, lease)
+            self.record_holder(number, self.verify_holder(held_lock))
             time.sleep(0.002)  # long enough for a second holder to show
             self.holders.remove(number)
             if (number + round_) % 3:
-                turn.give_back()
+                held_lock.release()
             else:
-                self.ask(number, LEASE_REVOKE, ID=lease)
+                self.call(number, LEASE_REVOKE, ID=lease)
 
-    def hold(self, number: int, place: int) -> None:
-        with self._guard:
+    def record_holder(self, number: int, revision: int) -> None:
+        with self._mutex:
             assert self.holders == [], f"{number} beside {self.holders}"
             self.holders.append(number)
-            self.places.append(place)
+            self.holder_revisions.append(revision)
 
 
-def compete(contest: Contest, meanwhile: Callable[[], object]) -> None:
-    with ThreadPoolExecutor(CLIENTS) as pool:
-        running = [pool.submit(contest.take_part, number) for number in range(CLIENTS)]
-        meanwhile()
-        for each in running:
-            each.result(timeout=90)
+def run_clients(workload: LockWorkload, inject_fault: Callable[[], object]) -> None:
+    with ThreadPoolExecutor(CLIENT_COUNT) as pool:
+        futures = [pool.submit(workload.run_client, number) for number in range(CLIENT_COUNT)]
+        inject_fault()
+        for future in futures:
+            future.result(timeout=90)
 
 
 @pytest.mark.parametrize("leader", ["a", "b"])
-def test_ten_clients_at_members_of_both_kinds(mixed: ClusterSide, leader: str) -> None:
+def test_lock_stays_exclusive_and_fair_when_leader_is_killed(
+    mixed_cluster: ClusterEtcdctlRunner, leader: str
+) -> None:
     """While a leader is killed: never two holders, and all in the order of their keys."""
-    mixed.lead(leader)
-    contest = Contest(mixed)
+    mixed_cluster.make_leader(leader)
+    workload = LockWorkload(mixed_cluster)
 
-    def kill_the_leader() -> None:
-        wait_for(lambda: len(contest.places) > CLIENTS, "some to have had their turn", timeout=60)
-        mixed.members[leader].kill()
+    def kill_leader() -> None:
+        wait_for(
+            lambda: len(workload.holder_revisions) > CLIENT_COUNT,
+            "some to have had their turn",
+            timeout=60,
+        )
+        mixed_cluster.members[leader].kill()
 
-    compete(contest, kill_the_leader)
-    assert len(contest.places) == CLIENTS * ROUNDS
-    assert contest.places == sorted(contest.places)
+    run_clients(workload, kill_leader)
+    assert len(workload.holder_revisions) == CLIENT_COUNT * ROUNDS_PER_CLIENT
+    assert workload.holder_revisions == sorted(workload.holder_revisions)
 
 
-def test_one_queue_for_all_kinds_of_clients(mixed: ClusterSide, reference: Binaries) -> None:
+def test_all_client_types_share_one_queue(
+    mixed_cluster: ClusterEtcdctlRunner, etcd35: EtcdBinaries
+) -> None:
     """Each has its turn when all before it have gone, or have lost their leases."""
-    contest = Contest(mixed)
+    workload = LockWorkload(mixed_cluster)
     for lease in range(1, 6):
-        contest.ask(0, LEASE_GRANT, ID=lease, TTL=120)
+        workload.call(0, LEASE_GRANT, ID=lease, TTL=120)
 
-    with ThreadPoolExecutor(CLIENTS) as pool, ExitStack() as processes:
+    with ThreadPoolExecutor(CLIENT_COUNT) as pool, ExitStack() as processes:
 
-        def etcdctl(member: str, *args: str, crashes: bool = False) -> Turn:
-            command = [str(reference.etcdctl), f"--endpoints={mixed.members[member].endpoint}"]
+        def acquire_with_etcdctl(member: str, *args: str, crashes: bool = False) -> HeldLock:
+            command = [str(etcd35.etcdctl), f"--endpoints={mixed_cluster.members[member].endpoint}"]
             process = processes.enter_context(
                 subprocess.Popen([*command, *args], stdout=subprocess.PIPE, text=True)
             )
             processes.callback(process.kill)
             assert process.stdout is not None
             key = process.stdout.readline().strip().encode()
-            return Turn(key, process.kill if crashes else process.terminate)
+            return HeldLock(key, process.kill if crashes else process.terminate)
 
-        waiting = []
-        for enter in (  # a and c are ours, b is etcd's
-            lambda: contest.lock(0, 1),
-            lambda: etcdctl("b", "lock", "l", "--ttl=2", crashes=True),
-            lambda: contest.campaign(1, 2),
-            lambda: etcdctl("a", "elect", "l", "somebody"),
-            lambda: contest.lock(1, 3),
-            lambda: etcdctl("c", "lock", "l", "--ttl=2", crashes=True),
-            lambda: contest.campaign(2, 4),
-            lambda: etcdctl("b", "elect", "l", "somebody"),
+        waiters = []
+        for acquire in (  # a and c are ours, b is etcd's
+            lambda: workload.lock(0, 1),
+            lambda: acquire_with_etcdctl("b", "lock", "l", "--ttl=2", crashes=True),
+            lambda: workload.campaign(1, 2),
+            lambda: acquire_with_etcdctl("a", "elect", "l", "somebody"),
+            lambda: workload.lock(1, 3),
+            lambda: acquire_with_etcdctl("c", "lock", "l", "--ttl=2", crashes=True),
+            lambda: workload.campaign(2, 4),
+            lambda: acquire_with_etcdctl("b", "elect", "l", "somebody"),
         ):
-            waiting.append(pool.submit(enter))
-            contest.wait_length(len(waiting))
-        contest.ask(0, LEASE_GRANT, ID=99, TTL=2)
-        lost = pool.submit(contest.clients["c"].call, LOCK, name=b"l", lease=99)
-        wait_for(lambda: lost.done() or len(contest.queue()) > len(waiting), "it to wait")
-        waiting.append(pool.submit(contest.lock, 0, 5))
-        with pytest.raises(RpcFailed, match="session is expired"):
-            lost.result(timeout=60)
-        contest.wait_length(len(waiting))
+            waiters.append(pool.submit(acquire))
+            workload.wait_for_queue_length(len(waiters))
+        workload.call(0, LEASE_GRANT, ID=99, TTL=2)
+        expiring_waiter = pool.submit(workload.clients["c"].call, LOCK, name=b"l", lease=99)
+        wait_for(
+            lambda: expiring_waiter.done() or len(workload.list_queue()) > len(waiters),
+            "it to wait",
+        )
+        waiters.append(pool.submit(workload.lock, 0, 5))
+        with pytest.raises(RpcFailedError, match="session is expired"):
+            expiring_waiter.result(timeout=60)
+        workload.wait_for_queue_length(len(waiters))
 
-        places = []
-        for number, each in enumerate(waiting, 1):
-            turn = each.result(timeout=60)
-            places.append(contest.place(turn))
-            assert not any(later.done() for later in waiting[number:])
-            turn.give_back()
-        assert places == sorted(places)
+        revisions = []
+        for number, future in enumerate(waiters, 1):
+            held_lock = future.result(timeout=60)
+            revisions.append(workload.verify_holder(held_lock))
+            assert not any(later.done() for later in waiters[number:])
+            held_lock.release()
+        assert revisions == sorted(revisions)

@@ -11,78 +11,91 @@ from typing import Any
 import pytest
 import uvloop
 
-from tests.e2e.chaos.cluster import ELECTION, Cluster, Settings
-from tests.e2e.chaos.cutting import cut_log
+from tests.e2e.chaos.cluster import ELECTION_TIMEOUT_SECONDS, ChaosCluster, SnapshotSettings
+from tests.e2e.chaos.cutting import force_raft_log_compaction
 from tests.e2e.chaos.members import ChaosMember
-from tests.e2e.chaos.nemesis import NETWORK, PROCESSES, Nemesis
-from tests.e2e.chaos.replacing import caught_up, lead, replace, take_over
-from tests.e2e.chaos.run import Report, Run
-from tests.harness.binaries import Binaries, etcd_version
-from tests.harness.etcd37 import etcd37, has_go
-from tests.harness.need import allow, need
-from tests.harness.network import Network
+from tests.e2e.chaos.nemesis import NETWORK_FAULTS, PROCESS_FAULTS, Nemesis
+from tests.e2e.chaos.replacing import (
+    replace_member,
+    restart_with_binary,
+    transfer_leadership,
+    wait_until_caught_up,
+)
+from tests.e2e.chaos.run import ChaosRunner, RoundReport
+from tests.harness.binaries import EtcdBinaries, get_etcd_major_minor
+from tests.harness.etcd37 import can_build_etcd37, ensure_etcd37
+from tests.harness.need import require_prerequisite, skip_unless
+from tests.harness.network import NamespaceNetwork
 
-SETTINGS = Settings(snapshot_count=200, catch_up=50)
-SECONDS = 12.0
-RETURN = 3 * ELECTION
+SETTINGS = SnapshotSettings(snapshot_count=200, catchup_entries=50)
+DURATION_SECONDS = 12.0
+MAX_RECOVERY_SECONDS = 3 * ELECTION_TIMEOUT_SECONDS
 """Seconds. Members of etcd's take the late heartbeats of a leader that has stepped down for a
 lease, and turn away even its own request for votes."""
 
 pytestmark = pytest.mark.timeout(1200)  # the first may have to build etcd
 
-Story = Callable[[Cluster, Run], Coroutine[Any, Any, None]]
+Scenario = Callable[[ChaosCluster, ChaosRunner], Coroutine[Any, Any, None]]
 
 
 @pytest.fixture(params=["3.5", "3.7"])
 def etcd(request: pytest.FixtureRequest) -> Path:
     """A real etcd of each release that has members of its own."""
     if request.param == "3.5":
-        reference: Binaries = request.getfixturevalue("reference")
+        reference: EtcdBinaries = request.getfixturevalue("etcd35")
         return reference.etcd
     if not request.config.getoption("long"):
         pytest.skip("3.5 will do: --long tries 3.7 as well")
-    allow(has_go(), "no Go toolchain to build etcd 3.7 with")
-    path, why = etcd37()
-    need(path is not None, why)
+    skip_unless(can_build_etcd37(), "no Go toolchain to build etcd 3.7 with")
+    path, reason = ensure_etcd37()
+    require_prerequisite(path is not None, reason)
     assert path is not None
     return path
 
 
 @pytest.fixture
-def tell(tmp_path: Path, network: Network, seed: int) -> Callable[[dict[str, Path], Story], None]:
+def scenario_runner(
+    tmp_path: Path, network: NamespaceNetwork, seed: int
+) -> Callable[[dict[str, Path], Scenario], None]:
     """Run a story on a cluster of these programs."""
     print(f"--seed {seed}")
-    network.hurry_tcp()
+    network.limit_tcp_retransmit_timeout()
 
-    async def told(binaries: dict[str, Path], story: Story) -> None:
-        cluster = Cluster(tmp_path, binaries, network, SETTINGS)
+    async def run_scenario(binaries: dict[str, Path], scenario: Scenario) -> None:
+        cluster = ChaosCluster(tmp_path, binaries, network, SETTINGS)
         try:
             await cluster.start()
             # What etcd 3.5.1 leaves of a compaction is not what later ones leave.
-            compacts = all(etcd_version(path) > (3, 5) for path in binaries.values())
-            run = Run(cluster, seed, clients=6, compacts=compacts, may_take=RETURN)
-            await story(cluster, run)
+            compacts = all(get_etcd_major_minor(path) > (3, 5) for path in binaries.values())
+            run = ChaosRunner(
+                cluster,
+                seed,
+                clients=6,
+                compacts=compacts,
+                max_recovery_seconds=MAX_RECOVERY_SECONDS,
+            )
+            await scenario(cluster, run)
         finally:
             await cluster.close()
 
-    return lambda binaries, story: uvloop.run(told(binaries, story))
+    return lambda binaries, scenario: uvloop.run(run_scenario(binaries, scenario))
 
 
-def _may_kill(member: ChaosMember) -> bool:
-    return etcd_version(member.binary) > (3, 5)
+def _can_kill(member: ChaosMember) -> bool:
+    return get_etcd_major_minor(member.binary) > (3, 5)
 
 
-def judge(report: Report, *more: str) -> None:
+def assert_no_violations(report: RoundReport, *details: str) -> None:
     print(report, report.failures)
-    assert not report.wrong, "\n".join([*report.wrong, *more])
+    assert not report.violations, "\n".join([*report.violations, *details])
 
 
-@pytest.mark.parametrize("ours", [1, 2])
-def test_disturbed(
-    tell: Callable[[dict[str, Path], Story], None],
+@pytest.mark.parametrize("kvorum_count", [1, 2])
+def test_mixed_cluster_survives_faults(
+    scenario_runner: Callable[[dict[str, Path], Scenario], None],
     kvorum: Path,
     etcd: Path,
-    ours: int,
+    kvorum_count: int,
     seed: int,
     pytestconfig: pytest.Config,
 ) -> None:
@@ -90,83 +103,89 @@ def test_disturbed(
     and it then differs from all others. It is not replaced either: without it the cluster is of
     version 3.7, and it cannot come back. What it sends twice to watches when a snapshot is
     installed on it is left out, from it alone: `chaos.serving`."""
-    kinds = PROCESSES | NETWORK
-    if etcd_version(etcd) < (3, 6):
-        del kinds["replace a follower"]
-    given = pytestconfig.getoption("chaos_seconds")
-    seconds = given / 4 if given else SECONDS  # there are four of these
+    faults = PROCESS_FAULTS | NETWORK_FAULTS
+    if get_etcd_major_minor(etcd) < (3, 6):
+        del faults["replace a follower"]
+    total_seconds = pytestconfig.getoption("chaos_seconds")
+    seconds = total_seconds / 4 if total_seconds else DURATION_SECONDS  # there are four of these
 
-    async def story(cluster: Cluster, run: Run) -> None:
-        nemesis = Nemesis(cluster, Random(seed), kinds, may_kill=_may_kill)
-        judge(await run.disturbed(nemesis, seconds), *nemesis.story)
+    async def scenario(cluster: ChaosCluster, run: ChaosRunner) -> None:
+        nemesis = Nemesis(cluster, Random(seed), faults, can_kill=_can_kill)
+        assert_no_violations(await run.run_round_with_faults(nemesis, seconds), *nemesis.event_log)
 
-    binaries = {name: kvorum if n < ours else etcd for n, name in enumerate("abc")}
-    tell(binaries, story)
+    binaries = {name: kvorum if n < kvorum_count else etcd for n, name in enumerate("abc")}
+    scenario_runner(binaries, scenario)
 
 
-def test_leaders_of_both_kinds(
-    tell: Callable[[dict[str, Path], Story], None], kvorum: Path, etcd: Path
+def test_leadership_moves_between_kvorum_and_etcd(
+    scenario_runner: Callable[[dict[str, Path], Scenario], None], kvorum: Path, etcd: Path
 ) -> None:
-    async def story(cluster: Cluster, run: Run) -> None:
-        report = Report()
-        async with run.load(report) as records:
+    async def scenario(cluster: ChaosCluster, run: ChaosRunner) -> None:
+        report = RoundReport()
+        async with run.run_workload(report) as records:
             for name in "abcab":
-                await lead(cluster, cluster.members[name])
-                assert await records.progress(30, 20.0), records.failures
-        judge(report)
+                await transfer_leadership(cluster, cluster.members[name])
+                assert await records.wait_for_writes(30, 20.0), records.failures
+        assert_no_violations(report)
 
-    tell({"a": kvorum, "b": etcd, "c": kvorum}, story)
+    scenario_runner({"a": kvorum, "b": etcd, "c": kvorum}, scenario)
 
 
 @pytest.mark.parametrize("leader", ["a", "b"])
-def test_caught_up_by_a_snapshot(
-    tell: Callable[[dict[str, Path], Story], None], kvorum: Path, etcd: Path, leader: str
+def test_follower_catches_up_from_snapshot(
+    scenario_runner: Callable[[dict[str, Path], Scenario], None],
+    kvorum: Path,
+    etcd: Path,
+    leader: str,
 ) -> None:
     """A follower of the other kind is away until the log that it needs is gone."""
-    away = "b" if leader == "a" else "a"
+    follower_name = "b" if leader == "a" else "a"
 
-    async def story(cluster: Cluster, run: Run) -> None:
-        report = Report()
-        follower = cluster.members[away]
-        await lead(cluster, cluster.members[leader])
-        async with run.load(report) as records:
+    async def scenario(cluster: ChaosCluster, run: ChaosRunner) -> None:
+        report = RoundReport()
+        follower = cluster.members[follower_name]
+        await transfer_leadership(cluster, cluster.members[leader])
+        async with run.run_workload(report) as records:
             await asyncio.to_thread(follower.stop)
-            await cut_log(cluster.members[leader], cluster.settings)
+            await force_raft_log_compaction(cluster.members[leader], cluster.settings)
             follower.spawn()
-            await caught_up(cluster, follower)
-            assert await records.progress(50, 20.0), records.failures
-        judge(report)
+            await wait_until_caught_up(cluster, follower)
+            assert await records.wait_for_writes(50, 20.0), records.failures
+        assert_no_violations(report)
         assert "applied snapshot" in follower.log_text()
 
-    tell({"a": kvorum, "b": etcd, "c": etcd if leader == "b" else kvorum}, story)
+    scenario_runner({"a": kvorum, "b": etcd, "c": etcd if leader == "b" else kvorum}, scenario)
 
 
-def test_rolling_over_and_back(
-    tell: Callable[[dict[str, Path], Story], None], kvorum: Path, etcd: Path
+def test_rolling_migration_to_kvorum_and_back(
+    scenario_runner: Callable[[dict[str, Path], Scenario], None], kvorum: Path, etcd: Path
 ) -> None:
     """Each member becomes ours, on its own folder, and then etcd's again, in its place. Beside 3.5
     one after the other: a cluster in which only ours are left is at once of version 3.7."""
 
-    async def all_at_last(cluster: Cluster, run: Run) -> None:
-        report = Report()
-        async with run.load(report) as records:
-            for member in cluster.all:
-                await take_over(cluster, member, kvorum)
-                assert await records.progress(30, 20.0), records.failures
-            for member in cluster.all:
-                await lead(cluster, cluster.all[(member.number + 1) % 3])
-                await replace(cluster, member, etcd)
-                assert await records.progress(30, 20.0), records.failures
-        judge(report)
+    async def migrate_all_then_revert(cluster: ChaosCluster, run: ChaosRunner) -> None:
+        report = RoundReport()
+        async with run.run_workload(report) as records:
+            for member in cluster.all_members:
+                await restart_with_binary(cluster, member, kvorum)
+                assert await records.wait_for_writes(30, 20.0), records.failures
+            for member in cluster.all_members:
+                await transfer_leadership(cluster, cluster.all_members[(member.number + 1) % 3])
+                await replace_member(cluster, member, etcd)
+                assert await records.wait_for_writes(30, 20.0), records.failures
+        assert_no_violations(report)
 
-    async def one_by_one(cluster: Cluster, run: Run) -> None:
-        report = Report()
-        async with run.load(report) as records:
-            for member in cluster.all:
-                await take_over(cluster, member, kvorum)
-                assert await records.progress(30, 20.0), records.failures
-                await replace(cluster, member, etcd)
-                assert await records.progress(30, 20.0), records.failures
-        judge(report)
+    async def migrate_and_revert_each(cluster: ChaosCluster, run: ChaosRunner) -> None:
+        report = RoundReport()
+        async with run.run_workload(report) as records:
+            for member in cluster.all_members:
+                await restart_with_binary(cluster, member, kvorum)
+                assert await records.wait_for_writes(30, 20.0), records.failures
+                await replace_member(cluster, member, etcd)
+                assert await records.wait_for_writes(30, 20.0), records.failures
+        assert_no_violations(report)
 
-    tell(dict.fromkeys("abc", etcd), one_by_one if etcd_version(etcd) < (3, 6) else all_at_last)
+    scenario_runner(
+        dict.fromkeys("abc", etcd),
+        migrate_and_revert_each if get_etcd_major_minor(etcd) < (3, 6) else migrate_all_then_revert,
+    )

@@ -10,117 +10,131 @@ import grpc
 import pytest
 
 from kvorum.common.pb import insightpb as pb
-from tests.harness.binaries import Binaries
-from tests.harness.cluster import assert_same_state, id_of, wait_promoted
-from tests.harness.cluster_ctl import ClusterSide
-from tests.harness.ctl import Run, run
-from tests.harness.member import Member
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.cluster import assert_same_state, get_member_id, wait_for_promotion
+from tests.harness.cluster_ctl import ClusterEtcdctlRunner
+from tests.harness.ctl import EtcdctlCommand, ctl_command
+from tests.harness.member import MemberProcess
 from tests.harness.wait import wait_for
 
 
-def versions(member: Member) -> dict[str, str]:
+def fetch_versions(member: MemberProcess) -> dict[str, str]:
     """What a member tells others of its versions."""
     connection = http.client.HTTPConnection("127.0.0.1", member.peer_port, timeout=5)
     try:
         connection.request("GET", "/version")
-        found: dict[str, str] = json.loads(connection.getresponse().read())
+        versions: dict[str, str] = json.loads(connection.getresponse().read())
     finally:
         connection.close()
-    return found
+    return versions
 
 
-def wait_versions(side: ClusterSide, names: str, cluster: str) -> None:
+def wait_for_version(side: ClusterEtcdctlRunner, names: str, version: str) -> None:
     """Until the cluster has a version, and so has the storage of our members."""
 
-    def agreed() -> bool:
-        found = [versions(side.members[name]) for name in names]
-        return all(v["etcdcluster"] == cluster == v.get("storage", cluster) for v in found)
+    def is_version_reached() -> bool:
+        versions = [fetch_versions(side.members[name]) for name in names]
+        return all(v["etcdcluster"] == version == v.get("storage", version) for v in versions)
 
-    wait_for(agreed, f"version {cluster}")
+    wait_for(is_version_reached, f"version {version}")
 
 
-def well(side: ClusterSide, *steps: Run) -> None:
+def run_successfully(side: ClusterEtcdctlRunner, *steps: EtcdctlCommand) -> None:
     for step in steps:
-        output = side.settle(step)
+        output = side.run_with_retry(step)
         assert output.code == 0, f"etcdctl {' '.join(step.args)}: {output.stderr}"
 
 
-def test_leases_and_versions_with_leaders_of_both_kinds(mixed: ClusterSide) -> None:
-    wait_versions(mixed, "abc", "3.5.0")
+def test_leases_and_versions_work_with_kvorum_or_etcd_leader(
+    mixed_cluster: ClusterEtcdctlRunner,
+) -> None:
+    wait_for_version(mixed_cluster, "abc", "3.5.0")
     for leader in "ab":
-        mixed.lead(leader)
-        well(
-            mixed,
-            run("lease", "grant", "100", save="lease"),
-            run("@b", "put", "k", "v", "--lease={lease}"),
-            *(run(f"@{name}", "lease", "keep-alive", "{lease}", "--once") for name in "abc"),
+        mixed_cluster.make_leader(leader)
+        run_successfully(
+            mixed_cluster,
+            ctl_command("lease", "grant", "100", save="lease"),
+            ctl_command("@b", "put", "k", "v", "--lease={lease}"),
+            *(
+                ctl_command(f"@{name}", "lease", "keep-alive", "{lease}", "--once")
+                for name in "abc"
+            ),
         )
-        times = [
-            mixed.play(run(f"@{name}", "lease", "timetolive", "{lease}", "--keys"))[0].stdout
+        outputs = [
+            mixed_cluster.run_command(
+                ctl_command(f"@{name}", "lease", "timetolive", "{lease}", "--keys")
+            )[0].stdout
             for name in "abc"
         ]
-        assert all("granted with TTL" in text and "keys([k])" in text for text in times), times
-        well(mixed, run("@c", "lease", "revoke", "{lease}"))
-        assert_same_state(mixed.members.values())
-        wait_versions(mixed, "abc", "3.5.0")
+        assert all("granted with TTL" in text and "keys([k])" in text for text in outputs), outputs
+        run_successfully(mixed_cluster, ctl_command("@c", "lease", "revoke", "{lease}"))
+        assert_same_state(mixed_cluster.members.values())
+        wait_for_version(mixed_cluster, "abc", "3.5.0")
 
 
 @pytest.mark.parametrize("leader", ["a", "b"])
-def test_members_of_both_kinds_come_and_go(
-    mixed: ClusterSide, reference: Binaries, leader: str
+def test_kvorum_and_etcd_members_join_and_leave(
+    mixed_cluster: ClusterEtcdctlRunner, etcd35: EtcdBinaries, leader: str
 ) -> None:
     """Through a follower, so that a promotion is passed on from one kind to the other."""
-    mixed.lead(leader)
-    for name, binary in {"d": reference.etcd, "e": mixed.binary}.items():
-        asked = "@b" if leader == "a" else "@a"
-        mixed.plan(name, binary)
+    mixed_cluster.make_leader(leader)
+    for name, binary in {"d": etcd35.etcd, "e": mixed_cluster.binary}.items():
+        follower = "@b" if leader == "a" else "@a"
+        mixed_cluster.create_member(name, binary)
         add = ("member", "add", name, "--learner", f"--peer-urls={{{name}_url}}")
-        well(mixed, run(asked, *add, save=name))
+        run_successfully(mixed_cluster, ctl_command(follower, *add, save=name))
         # etcd gives up if the first member that it asks has not applied the addition yet.
-        assert_same_state(mixed.members.values())
-        mixed.join(name)
-        well(mixed, run(asked, "member", "promote", f"{{{name}}}"))
-        wait_promoted(mixed.members[name])
-        well(
-            mixed,
-            run(f"@{name}", "put", name, "votes"),
-            run("@c", "member", "update", f"{{{name}}}", f"--peer-urls={{{name}_url}}"),
+        assert_same_state(mixed_cluster.members.values())
+        mixed_cluster.start_added_member(name)
+        run_successfully(mixed_cluster, ctl_command(follower, "member", "promote", f"{{{name}}}"))
+        wait_for_promotion(mixed_cluster.members[name])
+        run_successfully(
+            mixed_cluster,
+            ctl_command(f"@{name}", "put", name, "votes"),
+            ctl_command("@c", "member", "update", f"{{{name}}}", f"--peer-urls={{{name}_url}}"),
         )
-        refused = mixed.settle(run(asked, "member", "promote", f"{{{name}}}"))
-        assert "can only promote a learner member" in refused.stderr
-        assert_same_state(mixed.members.values())
-        well(mixed, run("@c", "member", "remove", f"{{{name}}}"))
-        assert mixed.members[name].wait_exit() == 0
-    lists = {mixed.play(run(f"@{name}", "member", "list"))[0].stdout for name in "abc"}
-    assert len({tuple(sorted(text.splitlines())) for text in lists}) == 1
+        rejected = mixed_cluster.run_with_retry(
+            ctl_command(follower, "member", "promote", f"{{{name}}}")
+        )
+        assert "can only promote a learner member" in rejected.stderr
+        assert_same_state(mixed_cluster.members.values())
+        run_successfully(mixed_cluster, ctl_command("@c", "member", "remove", f"{{{name}}}"))
+        assert mixed_cluster.members[name].wait_exit() == 0
+    member_lists = {
+        mixed_cluster.run_command(ctl_command(f"@{name}", "member", "list"))[0].stdout
+        for name in "abc"
+    }
+    assert len({tuple(sorted(text.splitlines())) for text in member_lists}) == 1
 
 
-def test_the_version_rises_when_the_last_old_member_has_gone(mixed: ClusterSide) -> None:
-    wait_versions(mixed, "abc", "3.5.0")
-    mixed.lead("a")
-    mixed.saved["b"] = f"{id_of(mixed.members['b']):x}"
-    well(mixed, run("@a", "member", "remove", "{b}"))
-    assert mixed.members["b"].wait_exit() == 0
-    wait_versions(mixed, "ac", "3.7.0")
+def test_cluster_version_rises_after_last_old_member_leaves(
+    mixed_cluster: ClusterEtcdctlRunner,
+) -> None:
+    wait_for_version(mixed_cluster, "abc", "3.5.0")
+    mixed_cluster.make_leader("a")
+    mixed_cluster.saved_ids["b"] = f"{get_member_id(mixed_cluster.members['b']):x}"
+    run_successfully(mixed_cluster, ctl_command("@a", "member", "remove", "{b}"))
+    assert mixed_cluster.members["b"].wait_exit() == 0
+    wait_for_version(mixed_cluster, "ac", "3.7.0")
     for name in "ac":
-        mixed.members[name].stop()
+        mixed_cluster.members[name].stop()
     for name in "ac":
-        mixed.members[name].spawn()
-    mixed.wait_ready()
-    wait_versions(mixed, "ac", "3.7.0")
-    well(mixed, run("@c", "put", "k", "v"))
+        mixed_cluster.members[name].spawn()
+    mixed_cluster.wait_ready()
+    wait_for_version(mixed_cluster, "ac", "3.7.0")
+    run_successfully(mixed_cluster, ctl_command("@c", "put", "k", "v"))
 
 
-def test_ours_tell_what_can_be_known_of_theirs(mixed: ClusterSide) -> None:
-    mixed.lead("a")
-    well(mixed, run("@b", "put", "k", "v"))
-    with grpc.insecure_channel(mixed.members["a"].endpoint) as channel:
+def test_insight_reports_on_etcd_members(mixed_cluster: ClusterEtcdctlRunner) -> None:
+    mixed_cluster.make_leader("a")
+    run_successfully(mixed_cluster, ctl_command("@b", "put", "k", "v"))
+    with grpc.insecure_channel(mixed_cluster.members["a"].endpoint) as channel:
         call = channel.unary_unary("/insightpb.Insight/Members")
-        found = pb.MembersResponse.FromString(call(b"", timeout=30)).members
-    ours, theirs, _ = found
-    assert (theirs.name, theirs.release, theirs.silence) == ("b", "etcd", "")
-    assert theirs.version.startswith("3.5.")
-    assert theirs.state == pb.MemberReport.FOLLOWER
-    assert theirs.behind <= 5
-    assert abs(theirs.clock_offset) < 1
-    assert ours.state == pb.MemberReport.LEADER
+        reports = pb.MembersResponse.FromString(call(b"", timeout=30)).members
+    kvorum_report, etcd_report, _ = reports
+    assert (etcd_report.name, etcd_report.release, etcd_report.silence) == ("b", "etcd", "")
+    assert etcd_report.version.startswith("3.5.")
+    assert etcd_report.state == pb.MemberReport.FOLLOWER
+    assert etcd_report.behind <= 5
+    assert abs(etcd_report.clock_offset) < 1
+    assert kvorum_report.state == pb.MemberReport.LEADER

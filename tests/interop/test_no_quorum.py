@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.api.methods import METHODS, MethodKind
+from kvorum.member.api.methods import METHODS, StreamingKind
 from tests.harness.cluster import start_cluster
-from tests.harness.member import Member, MemberFactory
-from tests.harness.rpc import STATUS, Client
+from tests.harness.member import MemberFactory, MemberProcess
+from tests.harness.rpc import STATUS, GrpcClient
 from tests.harness.wait import wait_for
 
 # On a busy machine, passwords that are slow to hash would reach the client's time limit first.
@@ -75,78 +75,83 @@ REQUESTS: dict[str, list[dict[str, Any]]] = {
     "Resign": [{"leader": {"name": b"e", "key": b"e/1", "rev": 1, "lease": 7}}],
 }
 
-RENEWAL = f"LeaseKeepAlive {REQUESTS['LeaseKeepAlive'][0]}"
+KEEPALIVE_LABEL = f"LeaseKeepAlive {REQUESTS['LeaseKeepAlive'][0]}"
 
-JSON = [
+GATEWAY_REQUESTS = [
     ("/v3/kv/put", {}),
     ("/v3/kv/range", {}),
     ("/v3/lease/grant", {}),
 ]
 
 
-def ask(client: Client, rpc: Any, fields: dict[str, Any]) -> tuple[str, str]:
-    send = client.raw if rpc.kind is MethodKind.UNARY else client.exchange
+def call_rpc(client: GrpcClient, rpc: Any, fields: dict[str, Any]) -> tuple[str, str]:
+    send = client.call_raw if rpc.kind is StreamingKind.UNARY else client.get_first_stream_response
     reply = send(rpc.path, rpc.request(**fields).SerializeToString())
     return reply.code, reply.details
 
 
-def ask_gateway(member: Member, path: str, headers: dict[str, str]) -> tuple[str, str]:
+def call_gateway(member: MemberProcess, path: str, headers: dict[str, str]) -> tuple[str, str]:
     connection = HTTPConnection("127.0.0.1", member.client_port, timeout=30)
     connection.request("POST", path, json.dumps({"key": "aw=="} if "kv" in path else {}), headers)
     response = connection.getresponse()
-    answer = json.loads(response.read())
+    body = json.loads(response.read())
     connection.close()
-    return f"{response.status} {answer['code']}", answer["message"]
+    return f"{response.status} {body['code']}", body["message"]
 
 
-def ask_all(member: Member, client: Client) -> dict[str, tuple[str, str]]:
+def call_all_methods(member: MemberProcess, client: GrpcClient) -> dict[str, tuple[str, str]]:
     """The status of each request, all of them asked at the same time."""
     with ThreadPoolExecutor(100) as pool:
-        asked = {
-            f"{rpc.name} {fields}": pool.submit(ask, client, rpc, fields)
+        futures = {
+            f"{rpc.name} {fields}": pool.submit(call_rpc, client, rpc, fields)
             for rpc in METHODS.values()
             for fields in REQUESTS.get(rpc.name, [])
         }
-        for path, headers in JSON:
-            asked[f"{path} {headers}"] = pool.submit(ask_gateway, member, path, headers)
-        return {name: answer.result() for name, answer in asked.items()}
+        for path, headers in GATEWAY_REQUESTS:
+            futures[f"{path} {headers}"] = pool.submit(call_gateway, member, path, headers)
+        return {name: future.result() for name, future in futures.items()}
 
 
-def left_alone(members: MemberFactory, binary: Path, when: str) -> dict[str, tuple[str, str]]:
+def collect_statuses_without_quorum(
+    members: MemberFactory, binary: Path, scenario: str
+) -> dict[str, tuple[str, str]]:
     """What a member of two answers after the other one was killed."""
     pair = [members(binary, name=name) for name in "ab"]
     # "Meanwhile" means that all requests arrive before the member notices the loss. That must also
     # hold on a busy machine.
-    start_cluster(pair, *FLAGS, f"--election-timeout={2000 if 'meanwhile' in when else 500}")
-    clients = [Client(member.endpoint).wait_connected() for member in pair]
+    start_cluster(pair, *FLAGS, f"--election-timeout={2000 if 'meanwhile' in scenario else 500}")
+    clients = [GrpcClient(member.endpoint).wait_connected() for member in pair]
     status = clients[0].call(STATUS)
     leader = int(status.leader != status.header.member_id)
-    stays = 1 - leader if when == "the leader is lost meanwhile" else leader
-    pair[1 - stays].kill()
-    if when == "there is no leader":
-        wait_for(lambda: not clients[stays].call(STATUS).leader, "no leader")
-    answers = ask_all(pair[stays], clients[stays])
+    survivor = 1 - leader if scenario == "the leader is lost meanwhile" else leader
+    pair[1 - survivor].kill()
+    if scenario == "there is no leader":
+        wait_for(lambda: not clients[survivor].call(STATUS).leader, "no leader")
+    statuses = call_all_methods(pair[survivor], clients[survivor])
     for client in clients:
         client.close()
-    return answers
+    return statuses
 
 
 @pytest.mark.parametrize(
-    "when", ["there is no leader", "the leader is lost meanwhile", "a leader steps down meanwhile"]
+    "scenario",
+    ["there is no leader", "the leader is lost meanwhile", "a leader steps down meanwhile"],
 )
-def test_answers_without_a_quorum(
-    members: MemberFactory, kvorum: Path, new_etcd: Path, when: str
+def test_statuses_without_quorum_match_etcd(
+    members: MemberFactory, kvorum: Path, etcd37_binary: Path, scenario: str
 ) -> None:
     with ThreadPoolExecutor(2) as pool:
-        theirs = pool.submit(left_alone, members, new_etcd, when)
-        ours = pool.submit(left_alone, members, kvorum, when)
-    expected, found = theirs.result(), ours.result()
-    if when == "a leader steps down meanwhile":
+        etcd_future = pool.submit(collect_statuses_without_quorum, members, etcd37_binary, scenario)
+        kvorum_future = pool.submit(collect_statuses_without_quorum, members, kvorum, scenario)
+    expected, actual = etcd_future.result(), kvorum_future.result()
+    if scenario == "a leader steps down meanwhile":
         # Both kinds of leader renew a lease without asking the quorum, unless their own ticks have
         # just been late. That depends on the machine.
         allowed = {("OK", ""), ("UNKNOWN", "not a primary lessor")}
-        assert {answers.pop(RENEWAL) for answers in (expected, found)} <= allowed
+        assert {statuses.pop(KEEPALIVE_LABEL) for statuses in (expected, actual)} <= allowed
     differences = {
-        name: (answer, expected[name]) for name, answer in found.items() if answer != expected[name]
+        name: (status, expected[name])
+        for name, status in actual.items()
+        if status != expected[name]
     }
     assert differences == {}

@@ -13,17 +13,17 @@ import uvloop
 from kvorum.common.h2.client.calls import StreamCall
 from kvorum.common.pb import etcdserverpb as pb
 from sim import words
-from tests.e2e.chaos.cluster import Cluster, Settings
-from tests.e2e.chaos.cutting import IDLE, cut_log
+from tests.e2e.chaos.cluster import ChaosCluster, SnapshotSettings
+from tests.e2e.chaos.cutting import NOOP_DELETE_REQUEST, force_raft_log_compaction
 from tests.e2e.chaos.members import ChaosMember
-from tests.e2e.chaos.serving import RESENDS_BEFORE
-from tests.e2e.chaos.watchers import ASKED_FOR
-from tests.harness.binaries import Binaries, etcd_release
+from tests.e2e.chaos.serving import DUPLICATE_EVENTS_FIXED_IN
+from tests.e2e.chaos.watchers import BROADCAST_WATCH_ID
+from tests.harness.binaries import EtcdBinaries, get_etcd_full_version
 from tests.harness.wait import wait_for
 
-WINDOW = 600
+MESSAGES_TO_FILL_WINDOW = 600
 """More messages than a leader sends without an answer; etcd's limit is 512."""
-FIRST = [b"1", b"2", b"3"]
+INITIAL_VALUES = [b"1", b"2", b"3"]
 
 
 @pytest.fixture
@@ -31,102 +31,110 @@ def binary(request: pytest.FixtureRequest) -> Path:
     if request.param == "kvorum":
         path: Path = request.getfixturevalue("kvorum")
         return path
-    reference: Binaries = request.getfixturevalue("reference")
-    if etcd_release(reference.etcd) >= RESENDS_BEFORE:
+    reference: EtcdBinaries = request.getfixturevalue("etcd35")
+    if get_etcd_full_version(reference.etcd) >= DUPLICATE_EVENTS_FIXED_IN:
         pytest.skip("an etcd that has it mended")
     return reference.etcd
 
 
-async def put(leader: ChaosMember, *values: bytes) -> None:
-    async with leader.channel() as channel:
+async def put_values(leader: ChaosMember, *values: bytes) -> None:
+    async with leader.open_channel() as channel:
         for value in values:
             request = pb.PutRequest(key=b"k", value=value).SerializeToString()
             await channel.unary(words.PUT, request, timeout=5.0)
 
 
-async def values(stream: StreamCall, last: bytes) -> list[bytes]:
+async def receive_values_until(stream: StreamCall, last: bytes) -> list[bytes]:
     """What a watch is sent up to some value."""
-    found: list[bytes] = []
+    values: list[bytes] = []
     async with asyncio.timeout(20.0):
-        while not found or found[-1] != last:
+        while not values or values[-1] != last:
             message = await stream.recv()
             assert message is not None
-            found += [each.kv.value for each in pb.WatchResponse.FromString(message).events]
-    return found
+            values += [event.kv.value for event in pb.WatchResponse.FromString(message).events]
+    return values
 
 
-async def fall_behind(follower: ChaosMember, leader: ChaosMember, settings: Settings) -> None:
+async def force_snapshot_install(
+    follower: ChaosMember, leader: ChaosMember, settings: SnapshotSettings
+) -> None:
     """It stands still, with no more on the way to it than a window of single entries, until the
     leader's log has gone on past all of that; and then it is sent a snapshot."""
     follower.pause()
-    async with leader.channel() as channel:
-        for _ in range(WINDOW):
-            await channel.unary(words.DELETE, IDLE, timeout=5.0)
-    await cut_log(leader, settings)
+    async with leader.open_channel() as channel:
+        for _ in range(MESSAGES_TO_FILL_WINDOW):
+            await channel.unary(words.DELETE, NOOP_DELETE_REQUEST, timeout=5.0)
+    await force_raft_log_compaction(leader, settings)
     follower.resume()
     await asyncio.to_thread(
         wait_for, lambda: "applied snapshot" in follower.log_text(), "snapshot applied"
     )
 
 
-async def sent(cluster: Cluster) -> list[bytes]:
+async def watch_across_snapshot(cluster: ChaosCluster) -> list[bytes]:
     """To a watch at a follower that falls behind, and then hears of one more write."""
-    leader = await cluster.leader()
+    leader = await cluster.find_leader()
     assert leader is not None
-    follower = next(member for member in cluster.all if member is not leader)
+    follower = next(member for member in cluster.all_members if member is not leader)
     create = pb.WatchCreateRequest(key=b"k")
-    async with follower.channel() as channel:
-        stream = await channel.stream(words.WATCH)
+    async with follower.open_channel() as channel:
+        stream = await channel.open_stream(words.WATCH)
         async with stream:
             await stream.send(pb.WatchRequest(create_request=create).SerializeToString())
             assert pb.WatchResponse.FromString(await stream.recv() or b"").created
-            await put(leader, *FIRST)
-            before = await values(stream, FIRST[-1])
-            await fall_behind(follower, leader, cluster.settings)
-            await put(leader, b"last")
-            return before + await values(stream, b"last")
+            await put_values(leader, *INITIAL_VALUES)
+            before = await receive_values_until(stream, INITIAL_VALUES[-1])
+            await force_snapshot_install(follower, leader, cluster.settings)
+            await put_values(leader, b"last")
+            return before + await receive_values_until(stream, b"last")
 
 
 @pytest.mark.parametrize(
     ("binary", "again"),
-    [("etcd", FIRST), ("kvorum", [])],
+    [("etcd", INITIAL_VALUES), ("kvorum", [])],
     indirect=["binary"],
     ids=["etcd", "kvorum"],
 )
-def test_a_watch_over_a_snapshot(tmp_path: Path, binary: Path, again: list[bytes]) -> None:
-    async def told() -> list[bytes]:
-        cluster = Cluster(tmp_path, dict.fromkeys("abc", binary), None, Settings())
-        for member in cluster.all:
+def test_only_old_etcd_resends_events_after_snapshot(
+    tmp_path: Path, binary: Path, again: list[bytes]
+) -> None:
+    async def run_scenario() -> list[bytes]:
+        cluster = ChaosCluster(tmp_path, dict.fromkeys("abc", binary), None, SnapshotSettings())
+        for member in cluster.all_members:
             member.flags.append("--unsafe-no-fsync")
         try:
             await cluster.start()
-            return await sent(cluster)
+            return await watch_across_snapshot(cluster)
         finally:
             await cluster.close()
 
-    assert uvloop.run(told()) == [*FIRST, *again, b"last"]
+    assert uvloop.run(run_scenario()) == [*INITIAL_VALUES, *again, b"last"]
 
 
-async def notice_and_events(cluster: Cluster) -> list[str]:
+async def record_response_order(cluster: ChaosCluster) -> list[str]:
     """In what order they come to a watch of the past that asks for a notice at once."""
-    member = await cluster.leader()
+    member = await cluster.find_leader()
     assert member is not None
-    await put(member, *FIRST)
+    await put_values(member, *INITIAL_VALUES)
     create = pb.WatchCreateRequest(key=b"k", start_revision=1)
-    asked = pb.WatchRequest(progress_request=pb.WatchProgressRequest()).SerializeToString()
-    came: list[str] = []
-    async with member.channel() as channel:
-        stream = await channel.stream(words.WATCH)
+    progress_request = pb.WatchRequest(
+        progress_request=pb.WatchProgressRequest()
+    ).SerializeToString()
+    order: list[str] = []
+    async with member.open_channel() as channel:
+        stream = await channel.open_stream(words.WATCH)
         async with stream, asyncio.timeout(20.0):
             await stream.send(pb.WatchRequest(create_request=create).SerializeToString())
-            await stream.send(asked)
-            while "events" not in came:
-                made = pb.WatchResponse.FromString(await stream.recv() or b"")
-                if made.events:
-                    came.append("events")
-                elif made.watch_id == ASKED_FOR and made.header.revision >= len(FIRST):
-                    came.append("notice")
-    return came
+            await stream.send(progress_request)
+            while "events" not in order:
+                response = pb.WatchResponse.FromString(await stream.recv() or b"")
+                if response.events:
+                    order.append("events")
+                elif response.watch_id == BROADCAST_WATCH_ID and response.header.revision >= len(
+                    INITIAL_VALUES
+                ):
+                    order.append("notice")
+    return order
 
 
 @pytest.mark.parametrize(
@@ -135,15 +143,15 @@ async def notice_and_events(cluster: Cluster) -> list[str]:
     indirect=["binary"],
     ids=["etcd", "kvorum"],
 )
-def test_a_notice_and_what_it_says_to_have_come(
+def test_only_old_etcd_sends_progress_before_events(
     tmp_path: Path, binary: Path, order: list[str]
 ) -> None:
-    async def told() -> list[str]:
-        cluster = Cluster(tmp_path, {"a": binary}, None, Settings())
+    async def run_scenario() -> list[str]:
+        cluster = ChaosCluster(tmp_path, {"a": binary}, None, SnapshotSettings())
         try:
             await cluster.start()
-            return await notice_and_events(cluster)
+            return await record_response_order(cluster)
         finally:
             await cluster.close()
 
-    assert uvloop.run(told()) == order
+    assert uvloop.run(run_scenario()) == order

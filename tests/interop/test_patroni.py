@@ -17,10 +17,10 @@ from typing import Any
 
 import pytest
 
-from tests.harness.cached import environment
+from tests.harness.cached import ensure_virtualenv
 from tests.harness.cluster import move_leader, start_cluster
-from tests.harness.member import Member, MemberFactory
-from tests.harness.need import need
+from tests.harness.member import MemberFactory, MemberProcess
+from tests.harness.need import require_prerequisite
 from tests.harness.ports import free_port
 from tests.harness.project import ROOT
 from tests.harness.wait import wait_for
@@ -28,29 +28,29 @@ from tests.harness.wait import wait_for
 REQUIREMENTS = ROOT / "tests/interop/requirements/patroni.txt"
 LEASE_SECONDS = 20
 """After which a primary that says nothing has lost its office: the least that Patroni takes."""
-NO_CONNECTION = 2
+PSQL_CONNECTION_FAILED = 2
 """psql's exit code."""
 
 # PostgreSQL refuses to run as root. This user may read what root has installed and made for it.
-NOT_ROOT = ["setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups"]
-NOT_ROOT += ["--inh-caps=+dac_override", "--ambient-caps=+dac_override"]
+DROP_PRIVILEGES = ["setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups"]
+DROP_PRIVILEGES += ["--inh-caps=+dac_override", "--ambient-caps=+dac_override"]
 
 
-def postgres_folder() -> Path | None:
+def find_postgres_bin_dir() -> Path | None:
     """Where its programs are. Debian has them beside the path, by version."""
-    found = shutil.which("postgres")
-    if found:
-        return Path(found).resolve().parent
+    path = shutil.which("postgres")
+    if path:
+        return Path(path).resolve().parent
     return max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
 
 
-class Node:
+class PatroniNode:
     """A machine with Patroni, and the PostgreSQL that it starts."""
 
-    def __init__(self, name: str, folder: Path, postgres: Path) -> None:
-        self.folder = folder / name
-        self.folder.mkdir()
-        self.log = self.folder / "log"
+    def __init__(self, name: str, directory: Path, postgres: Path) -> None:
+        self.directory = directory / name
+        self.directory.mkdir()
+        self.log = self.directory / "log"
         self.log.touch()
         self.port = free_port()
         self.address = f"127.0.0.1:{self.port}"
@@ -71,10 +71,10 @@ class Node:
             "postgresql": {
                 "listen": self.address,
                 "connect_address": self.address,
-                "data_dir": str(self.folder / "data"),
+                "data_dir": str(self.directory / "data"),
                 "bin_dir": str(postgres),
                 "pg_hba": [
-                    f"host {what} all 127.0.0.1/32 trust" for what in ("all", "replication")
+                    f"host {database} all 127.0.0.1/32 trust" for database in ("all", "replication")
                 ],
                 "authentication": {
                     "superuser": {"username": "postgres"},
@@ -86,15 +86,15 @@ class Node:
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self, patroni: Path, hosts: list[str]) -> None:
-        config = self.folder / "patroni.yml"
+        config = self.directory / "patroni.yml"
         config.write_text(json.dumps(self.settings | {"etcd3": {"hosts": hosts}}))
         command = [patroni, config]
         if os.getuid() == 0:
-            shutil.chown(self.folder, "nobody")
-            command = [*NOT_ROOT, *command]
+            shutil.chown(self.directory, "nobody")
+            command = [*DROP_PRIVILEGES, *command]
         with self.log.open("wb") as log:
             self._process = subprocess.Popen(
-                command, stdout=log, stderr=log, env={"PATH": os.defpath}, cwd=self.folder
+                command, stdout=log, stderr=log, env={"PATH": os.defpath}, cwd=self.directory
             )
 
     def kill(self) -> None:
@@ -103,91 +103,102 @@ class Node:
             self._process.kill()
             self._process.wait()
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            first, _, _ = (self.folder / "data" / "postmaster.pid").read_text().partition("\n")
-            os.kill(int(first), signal.SIGKILL)
+            pid, _, _ = (self.directory / "data" / "postmaster.pid").read_text().partition("\n")
+            os.kill(int(pid), signal.SIGKILL)
 
-    def ask(self, path: str) -> dict[str, Any] | None:
+    def fetch_status(self, path: str) -> dict[str, Any] | None:
         """What Patroni says of itself; None if the answer is no, or there is none."""
         try:
             with urllib.request.urlopen(f"http://{self.api}/{path}", timeout=5) as reply:
-                found: dict[str, Any] = json.load(reply)
-                return found
+                status: dict[str, Any] = json.load(reply)
+                return status
         except (OSError, urllib.error.HTTPError):
             return None
 
 
-class Shop:
+class PatroniCluster:
     """Two nodes, and a client that wants to write."""
 
-    def __init__(self, folder: Path, postgres: Path) -> None:
-        self.nodes = [Node(name, folder, postgres) for name in ("p1", "p2")]
+    def __init__(self, directory: Path, postgres: Path) -> None:
+        self.nodes = [PatroniNode(name, directory, postgres) for name in ("p1", "p2")]
         ports = ",".join(str(node.port) for node in self.nodes)
         address = f"host=127.0.0.1,127.0.0.1 port={ports} user=postgres"
         self._psql = [postgres / "psql", f"{address} target_session_attrs=read-write", "-Atc"]
 
-    def sql(self, text: str) -> str | None:
+    def run_sql(self, text: str) -> str | None:
         """What the primary answers, whichever node it is; None if there is none."""
-        done = subprocess.run(
+        result = subprocess.run(
             [*self._psql, text], capture_output=True, text=True, timeout=30, check=False
         )
-        assert done.returncode in (0, NO_CONNECTION), done.stderr
-        return done.stdout.strip() or None
+        assert result.returncode in (0, PSQL_CONNECTION_FAILED), result.stderr
+        return result.stdout.strip() or None
 
-    def roles(self) -> tuple[Node, Node] | None:
+    def find_primary_and_replica(self) -> tuple[PatroniNode, PatroniNode] | None:
         """The primary, and the replica once it has all that is acknowledged."""
         for primary, replica in (self.nodes, self.nodes[::-1]):
-            if primary.ask("primary") and replica.ask("synchronous"):
+            if primary.fetch_status("primary") and replica.fetch_status("synchronous"):
                 return primary, replica
         return None
 
 
 @pytest.fixture
-def cluster(members: MemberFactory, kvorum: Path) -> list[Member]:
+def cluster(members: MemberFactory, kvorum: Path) -> list[MemberProcess]:
     return start_cluster([members(kvorum, name=name) for name in "abc"])
 
 
 @pytest.fixture
-def shop(cluster: list[Member], tmp_path: Path) -> Iterator[Shop]:
-    postgres = postgres_folder()
-    need(postgres is not None, "there is no PostgreSQL (Debian package postgresql)")
-    programs, why = environment(REQUIREMENTS)
-    need(programs is not None, why)
+def patroni_cluster(cluster: list[MemberProcess], tmp_path: Path) -> Iterator[PatroniCluster]:
+    postgres = find_postgres_bin_dir()
+    require_prerequisite(postgres is not None, "there is no PostgreSQL (Debian package postgresql)")
+    bin_dir, reason = ensure_virtualenv(REQUIREMENTS)
+    require_prerequisite(bin_dir is not None, reason)
     assert postgres is not None
-    assert programs is not None
-    made = Shop(tmp_path, postgres)
+    assert bin_dir is not None
+    patroni = PatroniCluster(tmp_path, postgres)
     try:
-        for node in made.nodes:
-            node.start(programs / "patroni", [each.endpoint for each in cluster])
-        yield made
+        for node in patroni.nodes:
+            node.start(bin_dir / "patroni", [member.endpoint for member in cluster])
+        yield patroni
     finally:
-        for node in made.nodes:
+        for node in patroni.nodes:
             node.kill()
             print(node.log.read_text()[-5000:])
 
 
-def test_an_outage_and_a_failover(cluster: list[Member], shop: Shop) -> None:
-    primary, replica = wait_for(shop.roles, "a primary and its replica", timeout=60)
-    assert shop.sql("create table orders (number int)")
+def test_patroni_survives_member_outage_and_fails_over(
+    cluster: list[MemberProcess], patroni_cluster: PatroniCluster
+) -> None:
+    primary, replica = wait_for(
+        patroni_cluster.find_primary_and_replica, "a primary and its replica", timeout=60
+    )
+    assert patroni_cluster.run_sql("create table orders (number int)")
 
     move_leader(cluster, cluster[1])
     cluster[1].kill()
-    outage = time.time()
+    killed_at = time.time()
 
-    def outlived() -> bool:
+    def has_outlived_lease() -> bool:
         """Whether the primary holds an office that was renewed since: the one it had has ended."""
-        state = primary.ask("primary")
+        state = primary.fetch_status("primary")
         assert state is not None, "the primary has given up"
         if "timeline" not in state:
             return False  # Patroni's query has timed out, so PostgreSQL's state is unknown
         assert state["timeline"] == 1, "there was another one meanwhile"
-        return bool(state["dcs_last_seen"] > outage + LEASE_SECONDS)
+        return bool(state["dcs_last_seen"] > killed_at + LEASE_SECONDS)
 
-    assert shop.sql("insert into orders values (1)")
-    wait_for(outlived, "the primary to outlive its lease", timeout=40, every=0.5)
+    assert patroni_cluster.run_sql("insert into orders values (1)")
+    wait_for(has_outlived_lease, "the primary to outlive its lease", timeout=40, interval=0.5)
     cluster[1].start()
 
-    assert wait_for(shop.roles, "the replica to have all") == (primary, replica)
-    assert shop.sql("insert into orders values (2)")
+    assert wait_for(patroni_cluster.find_primary_and_replica, "the replica to have all") == (
+        primary,
+        replica,
+    )
+    assert patroni_cluster.run_sql("insert into orders values (2)")
     primary.kill()
-    wait_for(lambda: shop.sql("insert into orders values (3)"), "another primary", timeout=60)
-    assert shop.sql("select number from orders order by number") == "1\n2\n3"
+    wait_for(
+        lambda: patroni_cluster.run_sql("insert into orders values (3)"),
+        "another primary",
+        timeout=60,
+    )
+    assert patroni_cluster.run_sql("select number from orders order by number") == "1\n2\n3"

@@ -14,18 +14,18 @@ from xml.etree import ElementTree
 
 import pytest
 
-from tests.harness.binaries import Binaries
-from tests.harness.cached import alone_in, environment
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.cached import ensure_virtualenv, lock_directory
 from tests.harness.cluster import start_cluster
-from tests.harness.member import Member, MemberFactory
-from tests.harness.need import allow, need
+from tests.harness.member import MemberFactory, MemberProcess
+from tests.harness.need import require_prerequisite, skip_unless
 from tests.harness.project import ROOT
 
 RELEASE: Final = "etcd3-0.12.0"
 SHA256: Final = "89a704cb389bf0a010a1fa050ce19342d23bf6371ebda1c21cfe8ff3ed488726"
-TESTS: Final = 82
+EXPECTED_TEST_COUNT: Final = 82
 
-INTERNAL: Final = {
+EXPECTED_FAILURES: Final = {
     "test_new_watch_error": "_new_watch_cond",
     "test_watch_timeout_on_establishment": "_watch_stub",
     "test_ops_to_requests": "_ops_to_requests",
@@ -59,18 +59,18 @@ settings.load_profile("few")
 @pytest.fixture(scope="module")
 def python(pytestconfig: pytest.Config) -> Path:
     """A Python with the packages that the suite imports, but without python-etcd3."""
-    allow(bool(pytestconfig.getoption("long")), "takes two minutes: use --long")
-    programs, why = environment(ROOT / "tests/interop/requirements/python-etcd3.txt")
-    need(programs is not None, why)
-    assert programs is not None
-    return programs / "python"
+    skip_unless(bool(pytestconfig.getoption("long")), "takes two minutes: use --long")
+    bin_dir, reason = ensure_virtualenv(ROOT / "tests/interop/requirements/python-etcd3.txt")
+    require_prerequisite(bin_dir is not None, reason)
+    assert bin_dir is not None
+    return bin_dir / "python"
 
 
-def unpack_suite(python: Path, folder: Path) -> None:
-    """Put the release's tests, but not its code, into ``folder``."""
+def unpack_suite(python: Path, directory: Path) -> None:
+    """Put the release's tests, but not its code, into ``directory``."""
     cache = python.parents[1]
     sdist = cache / f"{RELEASE}.tar.gz"
-    with alone_in(cache):
+    with lock_directory(cache):
         if not sdist.exists():
             options = ["--quiet", "--no-deps", "--no-binary=etcd3", "--no-build-isolation"]
             pip = [sys.executable, "-m", "pip", f"--python={python}"]
@@ -78,52 +78,52 @@ def unpack_suite(python: Path, folder: Path) -> None:
             subprocess.run(download, cwd=cache, check=True)
     assert hashlib.sha256(sdist.read_bytes()).hexdigest() == SHA256
     with tarfile.open(sdist) as archive:
-        tests = [one for one in archive if one.name.startswith(f"{RELEASE}/tests/")]
-        archive.extractall(folder, tests)
+        tests = [entry for entry in archive if entry.name.startswith(f"{RELEASE}/tests/")]
+        archive.extractall(directory, tests)
 
 
 def start_suite(
-    python: Path, folder: Path, cluster: Sequence[Member], etcdctl: Path
+    python: Path, directory: Path, cluster: Sequence[MemberProcess], etcdctl: Path
 ) -> subprocess.Popen[bytes]:
-    (folder / "conftest.py").write_text(CONFTEST)
-    (folder / "etcdctl").symlink_to(etcdctl)
+    (directory / "conftest.py").write_text(CONFTEST)
+    (directory / "etcdctl").symlink_to(etcdctl)
     # The suite pauses the processes that pgrep finds. They must be those of this cluster.
     pids = [str(member.process.pid) for member in cluster[1:] if member.process]
-    (folder / "pgrep").write_text(f"#!/bin/sh\nprintf '%s\\n' {' '.join(pids)}\n")
-    (folder / "pgrep").chmod(0o755)
-    settings = {
-        "PATH": f"{folder}:{os.defpath}",
+    (directory / "pgrep").write_text(f"#!/bin/sh\nprintf '%s\\n' {' '.join(pids)}\n")
+    (directory / "pgrep").chmod(0o755)
+    env = {
+        "PATH": f"{directory}:{os.defpath}",
         "PYTHONPATH": f"{ROOT / 'compat' / 'src'}:{ROOT / 'src'}",
         "KVORUM_PLAIN": "1",
         "ETCDCTL_ENDPOINTS": cluster[0].endpoint,
         "TEST_ETCD_VERSION": "v3.7",
     }
     command = [python, "-m", "pytest", "--timeout=60", "--tb=short", "--junitxml=results.xml"]
-    with (folder / "output.txt").open("w") as file:
-        return subprocess.Popen(command, cwd=folder, env=settings, stdout=file, stderr=file)
+    with (directory / "output.txt").open("w") as file:
+        return subprocess.Popen(command, cwd=directory, env=env, stdout=file, stderr=file)
 
 
-def test_the_suite_of_python_etcd3(
-    python: Path, members: MemberFactory, kvorum: Path, new_etcd: Path, reference: Binaries
+def test_python_etcd3_suite_passes(
+    python: Path, members: MemberFactory, kvorum: Path, etcd37_binary: Path, etcd35: EtcdBinaries
 ) -> None:
     """Both runs are concurrent, because most of their tests sleep."""
-    running = {}
+    processes = {}
     try:
-        for name, server in ("kvorum", kvorum), ("etcd", new_etcd):
+        for name, server in ("kvorum", kvorum), ("etcd", etcd37_binary):
             cluster = [members(server, name=f"pifpaf{number}") for number in range(3)]
             start_cluster(cluster, "--unsafe-no-fsync")
-            unpack_suite(python, members.folder / name)
-            folder = members.folder / name / RELEASE
-            running[folder] = start_suite(python, folder, cluster, reference.etcdctl)
-        for process in running.values():
+            unpack_suite(python, members.directory / name)
+            directory = members.directory / name / RELEASE
+            processes[directory] = start_suite(python, directory, cluster, etcd35.etcdctl)
+        for process in processes.values():
             process.wait(timeout=400)
     finally:
-        for process in running.values():
+        for process in processes.values():
             process.kill()
             process.wait()
-    for folder in running:
-        output = (folder / "output.txt").read_text()
-        print(folder.parent.name, output.splitlines()[-1])
-        cases = list(ElementTree.parse(folder / "results.xml").iter("testcase"))
+    for directory in processes:
+        output = (directory / "output.txt").read_text()
+        print(directory.parent.name, output.splitlines()[-1])
+        cases = list(ElementTree.parse(directory / "results.xml").iter("testcase"))
         failed = sorted(case.attrib["name"] for case in cases if len(case))  # or skipped
-        assert (len(cases), failed) == (TESTS, sorted(INTERNAL)), output
+        assert (len(cases), failed) == (EXPECTED_TEST_COUNT, sorted(EXPECTED_FAILURES)), output

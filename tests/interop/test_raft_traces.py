@@ -12,14 +12,19 @@ import pytest
 from kvorum.common.types import Index, MemberID
 from kvorum.member.raft import confchange
 from kvorum.member.raft.errors import ConfChangeError
-from kvorum.member.raft.quorum import joint_index, joint_vote, majority_index, majority_vote
+from kvorum.member.raft.quorum import (
+    compute_joint_quorum_index,
+    compute_majority_index,
+    tally_joint_vote,
+    tally_majority_vote,
+)
 from kvorum.member.raft.tracker import ProgressTracker
 from kvorum.member.raft.types import NO_LIMIT
-from tests.harness.etcd37 import SOURCE
-from tests.harness.need import need
+from tests.harness.etcd37 import SOURCE_DIR
+from tests.harness.need import require_prerequisite
 from tests.unit.member.raft.raftlab import describe, naive_quorum
-from tests.unit.member.raft.raftlab.datadriven import Case, replay
-from tests.unit.member.raft.raftlab.interaction import Interaction, parse_changes
+from tests.unit.member.raft.raftlab.datadriven import TraceCase, replay_trace
+from tests.unit.member.raft.raftlab.interaction import TraceInterpreter, parse_conf_changes
 
 
 @pytest.fixture(scope="module")
@@ -27,20 +32,20 @@ def raft_source(pytestconfig: pytest.Config) -> Path:
     """A checkout of etcd-io/raft, or else the Go module that etcd 3.7 depends on."""
     if checkout := pytestconfig.getoption("raft_traces"):
         return Path(checkout)
-    need(which("go") is not None, "the Raft traces need Go, or --raft-traces")
+    require_prerequisite(which("go") is not None, "the Raft traces need Go, or --raft-traces")
     command = ["go", "mod", "download", "-json", "go.etcd.io/raft/v3"]
-    return Path(json.loads(subprocess.check_output(command, cwd=SOURCE))["Dir"])
+    return Path(json.loads(subprocess.check_output(command, cwd=SOURCE_DIR))["Dir"])
 
 
-def traces_in(folder: Path) -> list[Path]:
-    files = sorted(folder.rglob("*.txt"))
-    assert files, f"no traces in {folder}"
+def find_traces(directory: Path) -> list[Path]:
+    files = sorted(directory.rglob("*.txt"))
+    assert files, f"no traces in {directory}"
     return files
 
 
-def test_interaction(raft_source: Path) -> None:
-    for trace in traces_in(raft_source / "testdata"):
-        replay(trace, Interaction().handle)
+def test_interaction_traces_match(raft_source: Path) -> None:
+    for trace in find_traces(raft_source / "testdata"):
+        replay_trace(trace, TraceInterpreter().run_command)
 
 
 class ConfChangeTrace:
@@ -50,104 +55,106 @@ class ConfChangeTrace:
         self.tracker = ProgressTracker(10)
         self.last_index = 0
 
-    def handle(self, case: Case) -> str:
+    def handle(self, case: TraceCase) -> str:
         try:
-            self.tracker.switch(*self._change(case))
+            self.tracker.set_config(*self._apply_change(case))
         except (ConfChangeError, ValueError) as error:
             return f"{error}\n"
         finally:
             self.last_index += 1
-        return f"{self.tracker.config}\n{describe.progress(self.tracker.progress)}"
+        return f"{self.tracker.config}\n{describe.format_progress(self.tracker.progress)}"
 
-    def _change(self, case: Case) -> confchange.ChangedConfig:
-        singles = parse_changes(case.input)
+    def _apply_change(self, case: TraceCase) -> confchange.ChangedConfig:
+        changes = parse_conf_changes(case.input)
         last = Index(self.last_index)
         if case.command == "simple":
-            return confchange.simple(self.tracker, last, singles)
+            return confchange.apply_simple_change(self.tracker, last, changes)
         if case.command == "enter-joint":
-            auto = case.options().get("autoleave") == ["true"]
-            return confchange.enter_joint(self.tracker, last, singles, auto_leave=auto)
-        if case.command == "leave-joint" and not singles:
+            auto = case.get_options().get("autoleave") == ["true"]
+            return confchange.enter_joint(self.tracker, last, changes, auto_leave=auto)
+        if case.command == "leave-joint" and not changes:
             return confchange.leave_joint(self.tracker)
-        known = case.command == "leave-joint"
-        raise ValueError("this command takes no input" if known else "unknown command")
+        is_known_command = case.command == "leave-joint"
+        raise ValueError("this command takes no input" if is_known_command else "unknown command")
 
 
-def test_conf_change(raft_source: Path) -> None:
-    for trace in traces_in(raft_source / "confchange"):
-        replay(trace, ConfChangeTrace().handle)
+def test_conf_change_traces_match(raft_source: Path) -> None:
+    for trace in find_traces(raft_source / "confchange"):
+        replay_trace(trace, ConfChangeTrace().handle)
 
 
 Acks = dict[MemberID, int]
 Voters = frozenset[MemberID]
 
 
-def handle_quorum(case: Case) -> str:
+def handle_quorum(case: TraceCase) -> str:
     """``committed`` or ``vote``, of one majority (cfg) or two joint ones (cfgj)."""
-    options = case.options()
-    voters = _members(options.get("cfg", []))
+    options = case.get_options()
+    voters = _parse_member_ids(options.get("cfg", []))
     joint = "cfgj" in options
-    other = _members(options.get("cfgj", []))
+    other = _parse_member_ids(options.get("cfgj", []))
     inputs = options.get("votes" if case.command == "vote" else "idx", [])
     order = list(dict.fromkeys([*voters, *other]))
     if len(order) != len(inputs):
-        numbers = " ".join(_number(word) for word in inputs)
-        shown = _show(frozenset(order))
-        return f"error: mismatched input (explicit or _) for voters {shown}: [{numbers}]"
-    given = {member: word for member, word in zip(order, inputs, strict=True) if word != "_"}
+        numbers = " ".join(_to_go_number(word) for word in inputs)
+        formatted = _format_voters(frozenset(order))
+        return f"error: mismatched input (explicit or _) for voters {formatted}: [{numbers}]"
+    values = {member: word for member, word in zip(order, inputs, strict=True) if word != "_"}
     incoming, outgoing = frozenset(voters), frozenset(other)
     if case.command == "vote":
-        votes = {member: word == "y" for member, word in given.items()}
-        return _vote(incoming, outgoing, votes, joint)
-    acks = {member: int(word) for member, word in given.items()}
-    return _committed(incoming, outgoing, acks, joint)
+        votes = {member: word == "y" for member, word in values.items()}
+        return _handle_vote(incoming, outgoing, votes, joint)
+    acks = {member: int(word) for member, word in values.items()}
+    return _handle_committed(incoming, outgoing, acks, joint)
 
 
-def _members(words: list[str]) -> list[MemberID]:
+def _parse_member_ids(words: list[str]) -> list[MemberID]:
     return [MemberID(int(word)) for word in words if word != "zero"]
 
 
-def _number(word: str) -> str:
+def _to_go_number(word: str) -> str:
     return {"_": "0", "n": "1", "y": "2"}.get(word, word)
 
 
-def _show(voters: Voters) -> str:
+def _format_voters(voters: Voters) -> str:
     return "map[" + " ".join(f"{voter}:{{}}" for voter in sorted(voters)) + "]"
 
 
-def _vote(incoming: Voters, outgoing: Voters, votes: dict[MemberID, bool], joint: bool) -> str:
+def _handle_vote(
+    incoming: Voters, outgoing: Voters, votes: dict[MemberID, bool], joint: bool
+) -> str:
     if not joint:
-        return f"{majority_vote(incoming, votes).value}\n"
-    result = joint_vote(incoming, outgoing, votes)
-    assert joint_vote(outgoing, incoming, votes) is result
+        return f"{tally_majority_vote(incoming, votes).value}\n"
+    result = tally_joint_vote(incoming, outgoing, votes)
+    assert tally_joint_vote(outgoing, incoming, votes) is result
     return f"{result.value}\n"
 
 
-def _committed(incoming: Voters, outgoing: Voters, acks: Acks, joint: bool) -> str:
-    chart = _chart(incoming | outgoing, acks)
+def _handle_committed(incoming: Voters, outgoing: Voters, acks: Acks, joint: bool) -> str:
+    chart = _render_chart(incoming | outgoing, acks)
     if joint:
-        index = joint_index(incoming, outgoing, acks)
-        assert joint_index(outgoing, incoming, acks) == index
+        index = compute_joint_quorum_index(incoming, outgoing, acks)
+        assert compute_joint_quorum_index(outgoing, incoming, acks) == index
     else:
-        index = majority_index(incoming, acks)
+        index = compute_majority_index(incoming, acks)
         _check_majority(incoming, acks, index)
     return f"{chart}{'∞' if index == NO_LIMIT else index}\n"
 
 
 def _check_majority(voters: Voters, acks: Acks, index: int) -> None:
     """What must not change the result: another way to count, no other half, the same half."""
-    assert naive_quorum.committed_index(voters, acks) == index
-    assert joint_index(voters, frozenset(), acks) == index
-    assert joint_index(voters, voters, acks) == index
+    assert naive_quorum.compute_committed_index(voters, acks) == index
+    assert compute_joint_quorum_index(voters, frozenset(), acks) == index
+    assert compute_joint_quorum_index(voters, voters, acks) == index
     for voter in voters:
         acked = acks.get(voter, 0)
         if 0 < acked < index:
             # Who is behind the result already does not count for it, however far behind.
             for lower in (acked - 1, 0):
-                assert majority_index(voters, {**acks, voter: lower}) == index
+                assert compute_majority_index(voters, {**acks, voter: lower}) == index
 
 
-def _chart(voters: Voters, acks: Acks) -> str:
+def _render_chart(voters: Voters, acks: Acks) -> str:
     """A bar for every voter, longer the more voters it is ahead of."""
     if not voters:
         return "<empty majority quorum>"
@@ -161,6 +168,6 @@ def _chart(voters: Voters, acks: Acks) -> str:
     return "".join(lines)
 
 
-def test_quorum(raft_source: Path) -> None:
-    for trace in traces_in(raft_source / "quorum"):
-        replay(trace, handle_quorum)
+def test_quorum_traces_match(raft_source: Path) -> None:
+    for trace in find_traces(raft_source / "quorum"):
+        replay_trace(trace, handle_quorum)

@@ -11,58 +11,66 @@ from pathlib import Path
 import pytest
 
 import kvorum
-from tests.harness.cached import environment
-from tests.harness.member import Member, MemberFactory
-from tests.harness.need import need
+from tests.harness.cached import ensure_virtualenv
+from tests.harness.member import MemberFactory, MemberProcess
+from tests.harness.need import require_prerequisite
 from tests.harness.project import ROOT
 
-LOCKED = (ROOT / "requirements.lock").read_text().splitlines()
-PROTOBUF = {  # one of each major version, with an aetcd whose generated modules it takes
+LOCKED_REQUIREMENTS = (ROOT / "requirements.lock").read_text().splitlines()
+AETCD_VERSION_BY_PROTOBUF = {  # one of each major version, with an aetcd whose generated modules it takes
     "4.21.12": "1.0.0a4",
     "5.29.6": "1.0.0",
     "6.33.6": "1.0.0",
     "7.36.2": "1.0.0",
 }
-PROGRAM = str(Path(__file__).with_name("side_by_side.py"))
+APP_PATH = str(Path(__file__).with_name("side_by_side.py"))
 MODULES = ("kvorum.client", "aetcd", "grpc")
 
 
-def test_all_major_versions_are_tried() -> None:
+def test_all_protobuf_major_versions_are_covered() -> None:
     """From the oldest that the package takes to the one that we work with."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    assert f"protobuf>={next(iter(PROTOBUF))}" in project["dependencies"]
-    [newest] = [pin.partition("==")[2] for pin in LOCKED if pin.startswith("protobuf==")]
-    majors = [int(version.partition(".")[0]) for version in (*PROTOBUF, newest)]
+    assert f"protobuf>={next(iter(AETCD_VERSION_BY_PROTOBUF))}" in project["dependencies"]
+    [newest] = [
+        pin.partition("==")[2] for pin in LOCKED_REQUIREMENTS if pin.startswith("protobuf==")
+    ]
+    majors = [int(version.partition(".")[0]) for version in (*AETCD_VERSION_BY_PROTOBUF, newest)]
     assert majors == [*range(majors[0], majors[-1] + 1), majors[-1]]
 
 
 @pytest.fixture(scope="module")
-def member(module_members: MemberFactory, kvorum: Path) -> Member:
+def member(module_members: MemberFactory, kvorum: Path) -> MemberProcess:
     return module_members(kvorum).start()
 
 
-@pytest.mark.parametrize("protobuf", PROTOBUF)
-def test_the_client_beside_others(member: Member, tmp_path: Path, protobuf: str) -> None:
-    pins = [pin for pin in LOCKED if pin.startswith(("grpcio==", "hpack==", "typing_extensions=="))]
+@pytest.mark.parametrize("protobuf", AETCD_VERSION_BY_PROTOBUF)
+def test_client_coexists_with_aetcd_and_grpcio(
+    member: MemberProcess, tmp_path: Path, protobuf: str
+) -> None:
+    pins = [
+        pin
+        for pin in LOCKED_REQUIREMENTS
+        if pin.startswith(("grpcio==", "hpack==", "typing_extensions=="))
+    ]
     requirements = tmp_path / "protobuf.txt"
-    packages = [f"protobuf=={protobuf}", f"aetcd=={PROTOBUF[protobuf]}", *pins]
+    packages = [f"protobuf=={protobuf}", f"aetcd=={AETCD_VERSION_BY_PROTOBUF[protobuf]}", *pins]
     requirements.write_text("\n".join(packages))
-    programs, why = environment(requirements)
-    need(programs is not None, why)
-    assert programs is not None
+    bin_dir, reason = ensure_virtualenv(requirements)
+    require_prerequisite(bin_dir is not None, reason)
+    assert bin_dir is not None
     # Only Kvorum, because its neighbors in site-packages would hide the packages under test.
     package = Path(kvorum.__file__).parent
     for path in (package, *package.parent.glob("kvorum__mypyc.*.so")):
         (tmp_path / path.name).symlink_to(path)
-    settings = {**os.environ, "PYTHONPATH": str(tmp_path)}
+    env = {**os.environ, "PYTHONPATH": str(tmp_path)}
     for modules in (MODULES, MODULES[::-1]):
-        program = f"import runpy, {', '.join(modules)}; runpy.run_path({PROGRAM!r})"
-        done = subprocess.run(
-            [programs / "python", "-c", program, str(member.client_port)],
-            env=settings,
+        script = f"import runpy, {', '.join(modules)}; runpy.run_path({APP_PATH!r})"
+        result = subprocess.run(
+            [bin_dir / "python", "-c", script, str(member.client_port)],
+            env=env,
             capture_output=True,
             text=True,
             timeout=60,
             check=False,
         )
-        assert done.stdout == "all work\n", done.stderr
+        assert result.stdout == "all work\n", result.stderr

@@ -14,10 +14,10 @@ import google_crc32c
 import pytest
 
 from kvorum.common.bolt.reader import BoltFile
-from tests.harness.binaries import Binaries
-from tests.harness.cluster import leader_of, retry, wait_version
-from tests.harness.embedded import op
-from tests.harness.member import Member, MemberFactory
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.cluster import call_with_retry, wait_for_cluster_version, wait_for_leader
+from tests.harness.embedded import txn_op
+from tests.harness.member import MemberFactory, MemberProcess
 from tests.harness.rpc import (
     COMPACT,
     DELETE_RANGE,
@@ -29,32 +29,32 @@ from tests.harness.rpc import (
     PUT,
     RANGE,
     TXN,
-    Client,
+    GrpcClient,
 )
 
-ALL = {"key": b"\0", "range_end": b"\0"}
-LEASE = 0x5A4AA206751F080E
+ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
+LEASE_ID = 0x5A4AA206751F080E
 FLAGS = ["--heartbeat-interval=10", "--election-timeout=100", "--unsafe-no-fsync"]
-RUN_SECONDS = 60
+COMMAND_TIMEOUT_SECONDS = 60
 
 
-def write(client: Client) -> None:
+def write_history(client: GrpcClient) -> None:
     """One history: leases, deletions, transactions, values longer than a page, a compaction."""
-    client.call(LEASE_GRANT, ID=LEASE, TTL=5000)
+    client.call(LEASE_GRANT, ID=LEASE_ID, TTL=5000)
     for number in range(400):
-        lease = LEASE * (number % 2)
+        lease = LEASE_ID * (number % 2)
         client.call(PUT, key=b"k%03d" % (number % 90), value=b"%d" % number * 50, lease=lease)
     for number in range(20):
         client.call(PUT, key=b"long%d" % number, value=b"%d" % number * 20_000)
     client.call(DELETE_RANGE, key=b"k010", range_end=b"k020")
-    client.call(TXN, success=[op("put", key=b"t%d" % i, value=b"txn") for i in range(9)])
+    client.call(TXN, success=[txn_op("put", key=b"t%d" % i, value=b"txn") for i in range(9)])
     client.call(COMPACT, revision=300, physical=True)
     client.call(DELETE_RANGE, key=b"k021")
     client.call(PUT, key=b"k011", value=b"again")
 
 
 @dataclass
-class Saved:
+class SavedSnapshot:
     """A backup, and what the member that it was made of says."""
 
     path: Path
@@ -64,44 +64,46 @@ class Saved:
 
 
 @pytest.fixture(scope="module")
-def tool(reference: Binaries) -> Callable[..., Any]:
+def tool_runner(etcd35: EtcdBinaries) -> Callable[..., Any]:
     def run(*args: object) -> Any:
-        words = [str(arg) for arg in args]
-        name, *rest = words
-        command = [str(getattr(reference, name)), *rest]
-        done = subprocess.run(command, capture_output=True, timeout=RUN_SECONDS, check=False)
-        assert done.returncode == 0, f"{words}: {done.stderr.decode()}"
-        return done.stdout
+        argv = [str(arg) for arg in args]
+        name, *rest = argv
+        command = [str(getattr(etcd35, name)), *rest]
+        result = subprocess.run(
+            command, capture_output=True, timeout=COMMAND_TIMEOUT_SECONDS, check=False
+        )
+        assert result.returncode == 0, f"{argv}: {result.stderr.decode()}"
+        return result.stdout
 
     return run
 
 
-Tool = Callable[..., Any]
+ToolRunner = Callable[..., Any]
 
 
-def save(tool: Tool, member: Member, path: Path) -> Saved:
-    with Client(member.endpoint).wait_connected() as client:
-        tool("etcdctl", f"--endpoints={member.endpoint}", "snapshot", "save", path)
-        now = retry(member, RANGE, "UNAVAILABLE", **ALL)
-        found = client.call(HASH_KV)
-        return Saved(path, now.header.revision, found.hash, list(now.kvs))
+def save_snapshot(tool_runner: ToolRunner, member: MemberProcess, path: Path) -> SavedSnapshot:
+    with GrpcClient(member.endpoint).wait_connected() as client:
+        tool_runner("etcdctl", f"--endpoints={member.endpoint}", "snapshot", "save", path)
+        current = call_with_retry(member, RANGE, "UNAVAILABLE", **ALL_KEYS)
+        response = client.call(HASH_KV)
+        return SavedSnapshot(path, current.header.revision, response.hash, list(current.kvs))
 
 
-def check(client: Client, saved: Saved) -> None:
+def assert_restored(client: GrpcClient, saved: SavedSnapshot) -> None:
     """A member has what the backup had, and goes on from there."""
-    now = client.call(RANGE, **ALL)
-    assert (now.header.revision, list(now.kvs)) == (saved.revision, saved.kvs)
+    current = client.call(RANGE, **ALL_KEYS)
+    assert (current.header.revision, list(current.kvs)) == (saved.revision, saved.kvs)
     assert client.call(HASH_KV).hash == saved.hash
-    assert [lease.ID for lease in client.call(LEASE_LEASES).leases] == [LEASE]
-    keys = client.call(LEASE_TTL, ID=LEASE, keys=True).keys
-    assert sorted(keys) == [kv.key for kv in saved.kvs if kv.lease == LEASE]
+    assert [lease.ID for lease in client.call(LEASE_LEASES).leases] == [LEASE_ID]
+    keys = client.call(LEASE_TTL, ID=LEASE_ID, keys=True).keys
+    assert sorted(keys) == [kv.key for kv in saved.kvs if kv.lease == LEASE_ID]
     assert client.call(PUT, key=b"new").header.revision == saved.revision + 1
     client.call(COMPACT, revision=saved.revision, physical=True)
 
 
-def restore(tool: Tool, saved: Saved, member: Member) -> None:
+def restore_snapshot(tool_runner: ToolRunner, saved: SavedSnapshot, member: MemberProcess) -> None:
     url = f"http://127.0.0.1:{member.peer_port}"
-    tool(
+    tool_runner(
         *("etcdutl", "snapshot", "restore", saved.path, "--data-dir", member.data_dir),
         *("--name", member.name, "--initial-cluster", f"{member.name}={url}"),
         *("--initial-advertise-peer-urls", url),
@@ -109,27 +111,27 @@ def restore(tool: Tool, saved: Saved, member: Member) -> None:
 
 
 @pytest.fixture(scope="module")
-def pair(
+def snapshot_pair(
     module_members: MemberFactory,
-    reference: Binaries,
+    etcd35: EtcdBinaries,
     kvorum: Path,
-    tool: Tool,
+    tool_runner: ToolRunner,
     tmp_path_factory: pytest.TempPathFactory,
-) -> tuple[Saved, Saved]:
+) -> tuple[SavedSnapshot, SavedSnapshot]:
     """Backups of an etcd and of the server under test, with the same history."""
-    folder = tmp_path_factory.mktemp("backups")
-    found = []
-    for binary in (reference.etcd, kvorum):
+    directory = tmp_path_factory.mktemp("backups")
+    snapshots = []
+    for binary in (etcd35.etcd, kvorum):
         member = module_members(binary, flags=FLAGS).start()
-        with Client(member.endpoint).wait_connected() as client:
-            write(client)
-        wait_version(member)
-        found.append(save(tool, member, folder / f"{len(found)}.snap"))
+        with GrpcClient(member.endpoint).wait_connected() as client:
+            write_history(client)
+        wait_for_cluster_version(member)
+        snapshots.append(save_snapshot(tool_runner, member, directory / f"{len(snapshots)}.snap"))
         member.stop()
-    return found[0], found[1]
+    return snapshots[0], snapshots[1]
 
 
-def whole_hash(file: BoltFile) -> int:
+def compute_snapshot_hash(file: BoltFile) -> int:
     """As the tool computes it: nothing is left out."""
     crc = 0
     for bucket in file.buckets():
@@ -139,105 +141,119 @@ def whole_hash(file: BoltFile) -> int:
     return int(crc)
 
 
-def test_the_status_of_a_backup(pair: tuple[Saved, Saved], tool: Tool) -> None:
-    for saved in pair:
-        status = json.loads(tool("etcdutl", "snapshot", "status", saved.path, "-w", "json"))
+def test_etcdutl_reports_correct_snapshot_status(
+    snapshot_pair: tuple[SavedSnapshot, SavedSnapshot], tool_runner: ToolRunner
+) -> None:
+    for saved in snapshot_pair:
+        status = json.loads(tool_runner("etcdutl", "snapshot", "status", saved.path, "-w", "json"))
         with BoltFile(saved.path) as file:
             assert status == {
-                "hash": whole_hash(file),
+                "hash": compute_snapshot_hash(file),
                 "revision": saved.revision,
-                "totalKey": sum(len(items) for _, items in file.batches()),
+                "totalKey": sum(len(items) for _, items in file.iter_leaf_batches()),
                 "totalSize": saved.path.stat().st_size - 32,
             }
 
 
-def test_a_backup_is_that_of_etcd(pair: tuple[Saved, Saved]) -> None:
+def test_snapshot_contents_match_etcd(snapshot_pair: tuple[SavedSnapshot, SavedSnapshot]) -> None:
     """Revisions, records, leases: byte for byte. Members, versions and places in the log differ,
     as they do between any two clusters."""
-    etcds, ours = pair
-    assert (ours.revision, ours.hash) == (etcds.revision, etcds.hash)
-    with BoltFile(etcds.path) as old, BoltFile(ours.path) as new:
-        assert new.buckets() == old.buckets()
+    from_etcd, from_kvorum = snapshot_pair
+    assert (from_kvorum.revision, from_kvorum.hash) == (from_etcd.revision, from_etcd.hash)
+    with BoltFile(from_etcd.path) as etcd_db, BoltFile(from_kvorum.path) as kvorum_db:
+        assert kvorum_db.buckets() == etcd_db.buckets()
         for bucket in (b"key", b"lease", b"alarm", b"authUsers", b"authRoles", b"members_removed"):
-            assert list(new.items(bucket)) == list(old.items(bucket)), bucket
+            assert list(kvorum_db.items(bucket)) == list(etcd_db.items(bucket)), bucket
         for bucket in (b"members", b"cluster"):
-            assert len(list(new.items(bucket))) == len(list(old.items(bucket))), bucket
-        assert set(dict(new.items(b"meta"))) - set(dict(old.items(b"meta"))) == {b"storageVersion"}
-        marks = (b"scheduledCompactRev", b"finishedCompactRev")
-        for mark in marks:
-            assert dict(new.items(b"meta"))[mark] == dict(old.items(b"meta"))[mark]
+            assert len(list(kvorum_db.items(bucket))) == len(list(etcd_db.items(bucket))), bucket
+        assert set(dict(kvorum_db.items(b"meta"))) - set(dict(etcd_db.items(b"meta"))) == {
+            b"storageVersion"
+        }
+        compaction_keys = (b"scheduledCompactRev", b"finishedCompactRev")
+        for key in compaction_keys:
+            assert dict(kvorum_db.items(b"meta"))[key] == dict(etcd_db.items(b"meta"))[key]
 
 
-def test_a_member_starts_on_a_backup_of_etcd(
-    pair: tuple[Saved, Saved], tool: Tool, members: MemberFactory, kvorum: Path
+def test_kvorum_starts_from_etcd_snapshot(
+    snapshot_pair: tuple[SavedSnapshot, SavedSnapshot],
+    tool_runner: ToolRunner,
+    members: MemberFactory,
+    kvorum: Path,
 ) -> None:
     """It says that it converts, and the file that the tool has made stays as it is."""
     member = members(kvorum, flags=FLAGS)
-    restore(tool, pair[0], member)
+    restore_snapshot(tool_runner, snapshot_pair[0], member)
     database = member.snap_dir() / "db"
     before = database.read_bytes()
     member.start()
-    with Client(member.endpoint).wait_connected() as client:
-        check(client, pair[0])
+    with GrpcClient(member.endpoint).wait_connected() as client:
+        assert_restored(client, snapshot_pair[0])
     member.stop()
     assert database.read_bytes() == before
-    said = [entry["msg"] for entry in member.log_entries()]
-    assert "converted etcd's database; the original was kept" in said
+    messages = [entry["msg"] for entry in member.log_entries()]
+    assert "converted etcd's database; the original was kept" in messages
     member.start()
-    with Client(member.endpoint).wait_connected() as client:
-        assert client.call(RANGE, **ALL).header.revision == pair[0].revision + 1
+    with GrpcClient(member.endpoint).wait_connected() as client:
+        assert client.call(RANGE, **ALL_KEYS).header.revision == snapshot_pair[0].revision + 1
 
 
-def test_a_member_starts_on_a_backup_of_its_own(
-    pair: tuple[Saved, Saved], tool: Tool, members: MemberFactory, kvorum: Path
+def test_kvorum_starts_from_kvorum_snapshot(
+    snapshot_pair: tuple[SavedSnapshot, SavedSnapshot],
+    tool_runner: ToolRunner,
+    members: MemberFactory,
+    kvorum: Path,
 ) -> None:
     member = members(kvorum, flags=FLAGS)
-    restore(tool, pair[1], member)
+    restore_snapshot(tool_runner, snapshot_pair[1], member)
     member.start()
-    with Client(member.endpoint).wait_connected() as client:
-        check(client, pair[1])
+    with GrpcClient(member.endpoint).wait_connected() as client:
+        assert_restored(client, snapshot_pair[1])
 
 
-def test_etcd_starts_on_a_backup_that_a_member_beside_it_gave(
-    members: MemberFactory, reference: Binaries, kvorum: Path, tool: Tool, tmp_path: Path
+def test_etcd_starts_from_kvorum_snapshot_of_mixed_cluster(
+    members: MemberFactory,
+    etcd35: EtcdBinaries,
+    kvorum: Path,
+    tool_runner: ToolRunner,
+    tmp_path: Path,
 ) -> None:
     """In a cluster of both kinds everything is as the older one has it, the version too; a cluster
     of ours alone is of a version that etcd 3.5 does not go back from."""
-    etcd = members(reference.etcd, flags=FLAGS, name="etcd").start()
-    with Client(etcd.endpoint).wait_connected() as client:
-        write(client)
+    etcd = members(etcd35.etcd, flags=FLAGS, name="etcd").start()
+    with GrpcClient(etcd.endpoint).wait_connected() as client:
+        write_history(client)
         second = members(kvorum, flags=FLAGS, name="second")
-        join(client, etcd, second)
-        saved = save(tool, second, tmp_path / "backup")
+        join_cluster(client, etcd, second)
+        saved = save_snapshot(tool_runner, second, tmp_path / "backup")
         assert client.call(HASH_KV).hash == saved.hash
-        assert peer_hash(second, 310) == peer_hash(etcd, 310)
-    restored = members(reference.etcd, flags=FLAGS, name="restored")
-    restore(tool, saved, restored)
+        assert fetch_peer_hash(second, 310) == fetch_peer_hash(etcd, 310)
+    restored = members(etcd35.etcd, flags=FLAGS, name="restored")
+    restore_snapshot(tool_runner, saved, restored)
     restored.start()
-    with Client(restored.endpoint).wait_connected() as client:
-        check(client, saved)
+    with GrpcClient(restored.endpoint).wait_connected() as client:
+        assert_restored(client, saved)
 
 
-def peer_hash(member: Member, revision: int) -> dict[str, Any]:
+def fetch_peer_hash(member: MemberProcess, revision: int) -> dict[str, Any]:
     """What a member tells its peers, without what etcd 3.5 does not tell."""
     connection = http.client.HTTPConnection("127.0.0.1", member.peer_port, timeout=20)
     try:
         body = json.dumps({"revision": revision})
         connection.request("GET", "/members/hashkv", body)
         reply = connection.getresponse()
-        found: dict[str, Any] = json.loads(reply.read())
+        result: dict[str, Any] = json.loads(reply.read())
     finally:
         connection.close()
-    assert found.pop("hash_revision", revision) == revision
-    assert (reply.status, found["compact_revision"]) == (200, 300)
-    return found
+    assert result.pop("hash_revision", revision) == revision
+    assert (reply.status, result["compact_revision"]) == (200, 300)
+    return result
 
 
-def join(client: Client, first: Member, second: Member) -> None:
+def join_cluster(client: GrpcClient, first: MemberProcess, second: MemberProcess) -> None:
     url = f"http://127.0.0.1:{second.peer_port}"
-    wait_version(first)
+    wait_for_cluster_version(first)
     client.call(MEMBER_ADD, peerURLs=[url])
     urls = [f"{m.name}=http://127.0.0.1:{m.peer_port}" for m in (first, second)]
     second.flags += [f"--initial-cluster={','.join(urls)}", "--initial-cluster-state=existing"]
     second.start()
-    leader_of([first, second])
+    wait_for_leader([first, second])

@@ -19,14 +19,21 @@ from kvorum.common import errors
 from kvorum.common.config import ServerConfig
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.embed import Member
-from kvorum.member.server.errors import DamagedDatabase
-from kvorum.member.wal.errors import SegmentLocked
-from tests.harness.binaries import Binaries
+from kvorum.member.server.errors import UnusableDatabaseError
+from kvorum.member.wal.errors import SegmentLockedError
+from tests.harness.binaries import EtcdBinaries
 from tests.harness.cluster import start_cluster
-from tests.harness.embedded import Client, config_of, member_on, op, status, story
-from tests.harness.loops import until
-from tests.harness.member import QUICK, MemberFactory
-from tests.harness.member import Member as EtcdMember
+from tests.harness.embedded import (
+    MemberClient,
+    async_test,
+    make_member_config,
+    run_member_with_config,
+    to_grpc_status,
+    txn_op,
+)
+from tests.harness.loops import poll_until
+from tests.harness.member import FAST_ELECTION_FLAGS, MemberFactory
+from tests.harness.member import MemberProcess as EtcdMember
 from tests.harness.rpc import (
     COMPACT,
     DELETE_RANGE,
@@ -40,246 +47,260 @@ from tests.harness.rpc import (
     RANGE,
     STATUS,
     TXN,
-    Rpc,
+    RpcMethod,
 )
-from tests.harness.rpc import Client as EtcdClient
+from tests.harness.rpc import GrpcClient as EtcdClient
 
-ALL = {"key": b"\0", "range_end": b"\0"}
-LEASE = 0x5A4AA206751F080E
+ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
+LEASE_ID = 0x5A4AA206751F080E
 
 
 @dataclass
-class Left:
+class KilledEtcdState:
     """What a killed etcd left behind, and what it had said before."""
 
-    data: Path
-    compacted: int = 250
+    data_dir: Path
+    compact_revision: int = 250
     revision: int = 0
     hash: int = 0
-    compact_hash: int = 0
-    pairs: list[Any] = field(default_factory=list)
-    old_pairs: list[Any] = field(default_factory=list)
-    member: int = 0
-    cluster: int = 0
-    peer: str = ""
+    old_hash: int = 0
+    kvs: list[Any] = field(default_factory=list)
+    old_kvs: list[Any] = field(default_factory=list)
+    member_id: int = 0
+    cluster_id: int = 0
+    peer_url: str = ""
 
 
 @pytest.fixture(scope="module")
-def left(reference: Binaries, module_members: MemberFactory) -> Left:
+def etcd_state(etcd35: EtcdBinaries, module_members: MemberFactory) -> KilledEtcdState:
     """etcd 3.5.0 to 3.5.4 can lose an answered write when it is killed (etcd-io/etcd#13766 and
     #14370). What it would not find again itself is of no use here."""
     for _ in range(5):
-        found = leave(reference, module_members)
-        again = module_members(reference.etcd, flags=QUICK)
-        shutil.copytree(found.data, again.data_dir)
-        with EtcdClient(again.start().endpoint).wait_connected() as client:
-            revision = client.call(RANGE, **ALL).header.revision
-        again.kill()
-        if revision == found.revision:
-            return found
+        state = populate_and_kill_etcd(etcd35, module_members)
+        restarted = module_members(etcd35.etcd, flags=FAST_ELECTION_FLAGS)
+        shutil.copytree(state.data_dir, restarted.data_dir)
+        with EtcdClient(restarted.start().endpoint).wait_connected() as client:
+            revision = client.call(RANGE, **ALL_KEYS).header.revision
+        restarted.kill()
+        if revision == state.revision:
+            return state
     raise AssertionError("etcd has lost its last write five times")
 
 
-def leave(reference: Binaries, members: MemberFactory) -> Left:
+def populate_and_kill_etcd(reference: EtcdBinaries, members: MemberFactory) -> KilledEtcdState:
     """Snapshots are taken every hundred entries, and the last ones are in the log alone."""
-    etcd = members(reference.etcd, flags=[*QUICK, "--snapshot-count=100"]).start()
-    found = Left(etcd.data_dir)
+    etcd = members(reference.etcd, flags=[*FAST_ELECTION_FLAGS, "--snapshot-count=100"]).start()
+    state = KilledEtcdState(etcd.data_dir)
     with EtcdClient(etcd.endpoint).wait_connected() as client:
-        write(client)
-        client.call(COMPACT, revision=found.compacted, physical=True)
-        write_more(client)
-        describe(client, found)
+        write_history(client)
+        client.call(COMPACT, revision=state.compact_revision, physical=True)
+        write_transactions(client)
+        record_state(client, state)
     etcd.kill()
     assert len(list(etcd.snap_dir().glob("*.snap"))) >= 3
-    return found
+    return state
 
 
-def write(client: EtcdClient) -> None:
-    client.call(LEASE_GRANT, ID=LEASE, TTL=5000)
+def write_history(client: EtcdClient) -> None:
+    client.call(LEASE_GRANT, ID=LEASE_ID, TTL=5000)
     client.call(LEASE_GRANT, ID=5, TTL=3000)
     for number in range(300):
-        lease = (0, LEASE, 5)[number % 3]
+        lease = (0, LEASE_ID, 5)[number % 3]
         client.call(PUT_LEASED, key=b"k%03d" % (number % 70), value=b"%d" % number, lease=lease)
     client.call(DELETE_RANGE, key=b"k010", range_end=b"k020")
-    client.call(TXN, success=[op("put", key=b"t%d" % i, value=b"txn") for i in range(5)])
+    client.call(TXN, success=[txn_op("put", key=b"t%d" % i, value=b"txn") for i in range(5)])
     client.call(LEASE_GRANT, ID=6, TTL=3000)
     client.call(PUT_LEASED, key=b"gone", lease=6)
     client.call(LEASE_REVOKE, ID=6)
 
 
-PUT_LEASED = Rpc("/etcdserverpb.KV/Put", pb.PutRequest, pb.PutResponse)
+PUT_LEASED = RpcMethod("/etcdserverpb.KV/Put", pb.PutRequest, pb.PutResponse)
 
 
-def write_more(client: EtcdClient) -> None:
+def write_transactions(client: EtcdClient) -> None:
     compare = pb.Compare(key=b"t1", target=pb.Compare.VALUE, value=b"txn")
     for number in range(60):
         client.call(
             TXN,
             compare=[compare],
-            success=[op("put", key=b"m%d" % number, lease=5), op("range", key=b"t1")],
+            success=[txn_op("put", key=b"m%d" % number, lease=5), txn_op("range", key=b"t1")],
         )
 
 
-def describe(client: EtcdClient, found: Left) -> None:
-    now = client.call(RANGE, **ALL)
-    found.revision = now.header.revision
-    found.pairs = list(now.kvs)
-    found.old_pairs = list(client.call(RANGE, **ALL, revision=280).kvs)
-    found.hash = client.call(HASH_KV).hash
-    found.compact_hash = client.call(HASH_KV, revision=300).hash
-    found.member, found.cluster = now.header.member_id, now.header.cluster_id
+def record_state(client: EtcdClient, state: KilledEtcdState) -> None:
+    current = client.call(RANGE, **ALL_KEYS)
+    state.revision = current.header.revision
+    state.kvs = list(current.kvs)
+    state.old_kvs = list(client.call(RANGE, **ALL_KEYS, revision=280).kvs)
+    state.hash = client.call(HASH_KV).hash
+    state.old_hash = client.call(HASH_KV, revision=300).hash
+    state.member_id, state.cluster_id = current.header.member_id, current.header.cluster_id
     (member,) = client.call(MEMBER_LIST).members
-    found.peer = member.peerURLs[0]
+    state.peer_url = member.peerURLs[0]
 
 
 @pytest.fixture
-def taken(left: Left, tmp_path: Path) -> Iterator[ServerConfig]:
+def takeover_config(etcd_state: KilledEtcdState, tmp_path: Path) -> Iterator[ServerConfig]:
     """A copy, and settings that are not those of the member that it was: they do not matter."""
-    shutil.copytree(left.data, tmp_path / "data")
-    yield config_of(tmp_path, snapshot_count=1_000_000)
+    shutil.copytree(etcd_state.data_dir, tmp_path / "data")
+    yield make_member_config(tmp_path, snapshot_count=1_000_000)
     shutil.rmtree(tmp_path / "data", ignore_errors=True)  # logs of 64 MB add up
 
 
-async def check(client: Client, left: Left) -> None:
+async def assert_state_matches(client: MemberClient, etcd_state: KilledEtcdState) -> None:
     """All that etcd had said is said again."""
-    now = await client.call(RANGE, **ALL)
-    assert (now.header.revision, list(now.kvs)) == (left.revision, left.pairs)
-    assert (now.header.member_id, now.header.cluster_id) == (left.member, left.cluster)
-    assert list((await client.call(RANGE, **ALL, revision=280)).kvs) == left.old_pairs
-    assert await client.error(RANGE, **ALL, revision=left.compacted - 1) == status(errors.Compacted)
-    for revision, expected in ((left.revision, left.hash), (300, left.compact_hash)):
-        found = await client.call(HASH_KV, revision=revision)
-        assert (found.hash, found.compact_revision) == (expected, left.compacted)
-    await check_leases(client, left)
+    current = await client.call(RANGE, **ALL_KEYS)
+    assert (current.header.revision, list(current.kvs)) == (etcd_state.revision, etcd_state.kvs)
+    assert (current.header.member_id, current.header.cluster_id) == (
+        etcd_state.member_id,
+        etcd_state.cluster_id,
+    )
+    assert list((await client.call(RANGE, **ALL_KEYS, revision=280)).kvs) == etcd_state.old_kvs
+    assert await client.expect_error(
+        RANGE, **ALL_KEYS, revision=etcd_state.compact_revision - 1
+    ) == to_grpc_status(errors.Compacted)
+    for revision, expected in ((etcd_state.revision, etcd_state.hash), (300, etcd_state.old_hash)):
+        response = await client.call(HASH_KV, revision=revision)
+        assert (response.hash, response.compact_revision) == (expected, etcd_state.compact_revision)
+    await assert_leases_match(client, etcd_state)
     (member,) = (await client.call(MEMBER_LIST)).members
-    assert (member.ID, list(member.peerURLs)) == (left.member, [left.peer])
+    assert (member.ID, list(member.peerURLs)) == (etcd_state.member_id, [etcd_state.peer_url])
 
 
-async def check_leases(client: Client, left: Left) -> None:
-    assert {x.ID for x in (await client.call(LEASE_LEASES)).leases} == {LEASE, 5}
-    for lease, granted in ((LEASE, 5000), (5, 3000)):
-        found = await client.call(LEASE_TTL, ID=lease, keys=True)
-        assert found.grantedTTL == granted
-        assert list(found.keys) == [kv.key for kv in left.pairs if kv.lease == lease]
-        assert granted - 5 <= found.TTL <= granted + 5
+async def assert_leases_match(client: MemberClient, etcd_state: KilledEtcdState) -> None:
+    assert {lease_status.ID for lease_status in (await client.call(LEASE_LEASES)).leases} == {
+        LEASE_ID,
+        5,
+    }
+    for lease, granted in ((LEASE_ID, 5000), (5, 3000)):
+        response = await client.call(LEASE_TTL, ID=lease, keys=True)
+        assert response.grantedTTL == granted
+        assert list(response.keys) == [kv.key for kv in etcd_state.kvs if kv.lease == lease]
+        assert granted - 5 <= response.TTL <= granted + 5
 
 
-@story
-async def test_as_it_is(taken: ServerConfig, left: Left) -> None:
-    database = snap(taken) / "db"
-    before = content(database)
-    async with member_on(taken) as (member, client):
-        await check(client, left)
-        assert member.server.cluster_work.storage_version() == "3.7.0"
+@async_test
+async def test_kvorum_starts_on_unmodified_etcd_data_dir(
+    takeover_config: ServerConfig, etcd_state: KilledEtcdState
+) -> None:
+    database = get_snap_dir(takeover_config) / "db"
+    before = read_file(database)
+    async with run_member_with_config(takeover_config) as (member, client):
+        await assert_state_matches(client, etcd_state)
+        assert member.server.coordinator.storage_version() == "3.7.0"
         assert (await client.call(STATUS)).raftTerm == 3
-        assert await client.put(b"new", lease=LEASE) == left.revision + 1
+        assert await client.put(b"new", lease=LEASE_ID) == etcd_state.revision + 1
         await client.call(LEASE_REVOKE, ID=5)
-    assert content(database) == before  # it is only read
-    async with member_on(taken) as (_, client):
-        found = await client.call(RANGE, **ALL)
-        assert found.header.revision == left.revision + 2
-        assert [kv.key for kv in found.kvs if kv.lease == 5] == []
+    assert read_file(database) == before  # it is only read
+    async with run_member_with_config(takeover_config) as (_, client):
+        response = await client.call(RANGE, **ALL_KEYS)
+        assert response.header.revision == etcd_state.revision + 2
+        assert [kv.key for kv in response.kvs if kv.lease == 5] == []
         assert (await client.call(LEASE_TTL, ID=5)).TTL == -1
 
 
-def snap(config: ServerConfig) -> Path:
+def get_snap_dir(config: ServerConfig) -> Path:
     return Path(config.snap_dir)
 
 
-def content(path: Path) -> bytes:
+def read_file(path: Path) -> bytes:
     return path.read_bytes()
 
 
-def remove(folder: Path, pattern: str) -> int:
+def remove_files(directory: Path, pattern: str) -> int:
     """How many files were there."""
-    found = list(folder.glob(pattern))
-    for path in found:
+    paths = list(directory.glob(pattern))
+    for path in paths:
         path.unlink()
-    return len(found)
+    return len(paths)
 
 
-@story
-async def test_without_its_database(taken: ServerConfig) -> None:
+@async_test
+async def test_start_fails_without_etcd_database(takeover_config: ServerConfig) -> None:
     """The log starts at entry 1, but so does that of a member that was restored from a backup."""
-    assert remove(snap(taken), "db") == 1
-    with pytest.raises(DamagedDatabase, match=r"is missing.*restore a backup"):
-        await Member(taken).start()
+    assert remove_files(get_snap_dir(takeover_config), "db") == 1
+    with pytest.raises(UnusableDatabaseError, match=r"is missing.*restore a backup"):
+        await Member(takeover_config).start()
 
 
-@story
-async def test_our_own_database_is_the_one_that_counts(taken: ServerConfig, left: Left) -> None:
-    async with member_on(taken) as (_, client):
+@async_test
+async def test_etcd_database_is_not_needed_after_conversion(
+    takeover_config: ServerConfig, etcd_state: KilledEtcdState
+) -> None:
+    async with run_member_with_config(takeover_config) as (_, client):
         await client.put(b"ours")
-    assert remove(snap(taken), "db") == 1
-    async with member_on(taken) as (_, client):
+    assert remove_files(get_snap_dir(takeover_config), "db") == 1
+    async with run_member_with_config(takeover_config) as (_, client):
         assert (await client.call(RANGE, key=b"ours")).count == 1
-        assert (await client.call(RANGE, **ALL)).header.revision == left.revision + 1
+        assert (await client.call(RANGE, **ALL_KEYS)).header.revision == etcd_state.revision + 1
 
 
 # What is refused
 
 
-@story
-async def test_a_directory_that_etcd_has_open(
-    reference: Binaries, members: MemberFactory, tmp_path: Path
+@async_test
+async def test_data_dir_in_use_by_etcd_is_rejected(
+    etcd35: EtcdBinaries, members: MemberFactory, tmp_path: Path
 ) -> None:
-    etcd = members(reference.etcd, flags=QUICK, folder=tmp_path).start()
-    config = config_of(tmp_path)
-    with pytest.raises(SegmentLocked, match="locked by another process"):
+    etcd = members(etcd35.etcd, flags=FAST_ELECTION_FLAGS, directory=tmp_path).start()
+    config = make_member_config(tmp_path)
+    with pytest.raises(SegmentLockedError, match="locked by another process"):
         await Member(config).start()
-    assert remove(snap(config), "kvorum*") == 0
+    assert remove_files(get_snap_dir(config), "kvorum*") == 0
     with EtcdClient(etcd.endpoint).wait_connected() as client:
         client.call(PUT_LEASED, key=b"k")  # it is none the worse for it
     etcd.kill()
 
 
-@story
-async def test_a_database_with_users(
-    reference: Binaries, members: MemberFactory, tmp_path: Path
+@async_test
+async def test_takeover_preserves_auth(
+    etcd35: EtcdBinaries, members: MemberFactory, tmp_path: Path
 ) -> None:
-    etcd = members(reference.etcd, flags=[*QUICK, "--snapshot-count=5"], folder=tmp_path).start()
-    enable_auth(reference, etcd)
+    etcd = members(
+        etcd35.etcd, flags=[*FAST_ELECTION_FLAGS, "--snapshot-count=5"], directory=tmp_path
+    ).start()
+    enable_auth(etcd35, etcd)
     etcd.stop()
-    async with member_on(config_of(tmp_path)) as (member, client):
-        assert await client.error(PUT, key=b"k") == status(errors.UserEmpty)
-        await member.server.users.logins.log_in("root", "secret", member)
+    async with run_member_with_config(make_member_config(tmp_path)) as (member, client):
+        assert await client.expect_error(PUT, key=b"k") == to_grpc_status(errors.UserEmpty)
+        await member.server.authn.logins.log_in("root", "secret", member)
 
 
-def enable_auth(reference: Binaries, etcd: EtcdMember) -> None:
+def enable_auth(reference: EtcdBinaries, etcd: EtcdMember) -> None:
     for args in ("user add root:secret", "user grant-role root root", "auth enable"):
         command = [reference.etcdctl, f"--endpoints={etcd.endpoint}", *args.split()]
         subprocess.run(command, check=True, capture_output=True, timeout=30)
 
 
-@story
-async def test_a_member_of_a_larger_cluster(
-    reference: Binaries, members: MemberFactory, tmp_path: Path
+@async_test
+async def test_member_of_larger_cluster_waits_for_quorum(
+    etcd35: EtcdBinaries, members: MemberFactory, tmp_path: Path
 ) -> None:
-    pair = [members(reference.etcd, name=name, folder=tmp_path / name) for name in ("a", "b")]
-    start_cluster(pair, *QUICK)
+    pair = [members(etcd35.etcd, name=name, directory=tmp_path / name) for name in ("a", "b")]
+    start_cluster(pair, *FAST_ELECTION_FLAGS)
     with EtcdClient(pair[0].endpoint).wait_connected() as client:
         client.call(PUT_LEASED, key=b"k")
     for member in pair:
         member.kill()
-    member = Member(config_of(tmp_path / "a"))
-    starting = asyncio.create_task(member.start())
-    await until(
+    member = Member(make_member_config(tmp_path / "a"))
+    start_task = asyncio.create_task(member.start())
+    await poll_until(
         lambda: member._server and len(member.server.consensus.applier.conf_state.voters) == 2
     )
-    assert not starting.done()  # it has no leader, and waits for the other one
+    assert not start_task.done()  # it has no leader, and waits for the other one
     assert member.server.consensus.raft.leader == 0
-    starting.cancel()
-    await asyncio.gather(starting, return_exceptions=True)
+    start_task.cancel()
+    await asyncio.gather(start_task, return_exceptions=True)
 
 
 # The way back
 
 
-@story
-async def test_etcd_reads_the_log_that_we_went_on_with(
-    taken: ServerConfig,
-    left: Left,
-    reference: Binaries,
+@async_test
+async def test_etcd_replays_entries_appended_by_kvorum(
+    takeover_config: ServerConfig,
+    etcd_state: KilledEtcdState,
+    etcd35: EtcdBinaries,
     members: MemberFactory,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -287,33 +308,45 @@ async def test_etcd_reads_the_log_that_we_went_on_with(
     """As long as nobody has told it that the cluster is newer than it, and its own database still
     reaches up to the newest snapshot. Every kind of entry that we write is read by it."""
     monkeypatch.setattr("kvorum.member.server.cluster.versions.ETCD_VERSION", "3.5.1")
-    async with member_on(taken) as (_, client):
+    async with run_member_with_config(takeover_config) as (_, client):
         for number in range(50):
-            await client.put(b"ours%d" % (number % 9), b"%d" % number, lease=LEASE * (number % 2))
-        await client.call(TXN, success=[op("delete_range", key=b"k"), op("put", key=b"txn")])
+            await client.put(
+                b"ours%d" % (number % 9), b"%d" % number, lease=LEASE_ID * (number % 2)
+            )
+        await client.call(
+            TXN, success=[txn_op("delete_range", key=b"k"), txn_op("put", key=b"txn")]
+        )
         await client.call(DELETE_RANGE, key=b"ours1", range_end=b"ours4")
         await client.call(LEASE_GRANT, ID=77, TTL=900)
         await client.put(b"leased", lease=77)
         await client.call(LEASE_REVOKE, ID=5)
-        await client.call(COMPACT, revision=left.revision + 10, physical=True)
+        await client.call(COMPACT, revision=etcd_state.revision + 10, physical=True)
         hash_kv = await client.call(HASH_KV)
-        expected = list((await client.call(RANGE, **ALL)).kvs)
-    etcd = back_to_etcd(reference, members, tmp_path).start()
-    with EtcdClient(etcd.endpoint).wait_connected() as again:
-        assert list(again.call(RANGE, **ALL).kvs) == expected
-        assert {x.ID for x in again.call(LEASE_LEASES).leases} == {LEASE, 77}
-        assert list(again.call(LEASE_TTL, ID=77, keys=True).keys) == [b"leased"]
-        again.call(COMPACT, revision=left.revision + 11, physical=True)
-        found = again.call(HASH_KV, revision=hash_kv.hash_revision)
+        expected = list((await client.call(RANGE, **ALL_KEYS)).kvs)
+    etcd = make_etcd_member(etcd35, members, tmp_path).start()
+    with EtcdClient(etcd.endpoint).wait_connected() as etcd_client:
+        assert list(etcd_client.call(RANGE, **ALL_KEYS).kvs) == expected
+        assert {lease_status.ID for lease_status in etcd_client.call(LEASE_LEASES).leases} == {
+            LEASE_ID,
+            77,
+        }
+        assert list(etcd_client.call(LEASE_TTL, ID=77, keys=True).keys) == [b"leased"]
+        etcd_client.call(COMPACT, revision=etcd_state.revision + 11, physical=True)
+        etcd_hash = etcd_client.call(HASH_KV, revision=hash_kv.hash_revision)
     etcd.kill()
-    remove(snap(taken), "kvorum.mdb*")
-    async with member_on(taken) as (_, client):  # and we read what it went on with
-        again_found = await client.call(HASH_KV, revision=hash_kv.hash_revision)
-        assert (again_found.hash, again_found.compact_revision) == (
-            found.hash,
-            found.compact_revision,
+    remove_files(get_snap_dir(takeover_config), "kvorum.mdb*")
+    async with run_member_with_config(takeover_config) as (
+        _,
+        client,
+    ):  # and we read what it went on with
+        kvorum_hash = await client.call(HASH_KV, revision=hash_kv.hash_revision)
+        assert (kvorum_hash.hash, kvorum_hash.compact_revision) == (
+            etcd_hash.hash,
+            etcd_hash.compact_revision,
         )
 
 
-def back_to_etcd(reference: Binaries, members: MemberFactory, folder: Path) -> EtcdMember:
-    return members(reference.etcd, flags=QUICK, folder=folder)
+def make_etcd_member(
+    reference: EtcdBinaries, members: MemberFactory, directory: Path
+) -> EtcdMember:
+    return members(reference.etcd, flags=FAST_ELECTION_FLAGS, directory=directory)

@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 import grpc
 import pytest
 
-from kvorum import AsyncClient, Client, Lost
+from kvorum import AsyncClient, Client, LeaseLost
 from kvorum.common.pb import etcdserverpb as pb
-from tests.harness.embedded import op
-from tests.harness.member import Member, MemberFactory
+from tests.harness.embedded import txn_op
+from tests.harness.member import MemberFactory, MemberProcess
 from tests.harness.rpc import (
     COMPACT,
     DELETE_RANGE,
@@ -26,19 +26,19 @@ from tests.harness.rpc import (
     PUT,
     RANGE,
     TXN,
-    Rpc,
+    RpcMethod,
 )
 from tests.harness.wait import wait_for
 
-collector = pytest.importorskip(
+trace_service = pytest.importorskip(
     "opentelemetry.proto.collector.trace.v1.trace_service_pb2", reason="the extra is not installed"
 )
 
-TRACE, PARENT = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
-WITH_PARENT = (("traceparent", f"00-{TRACE}-{PARENT}-01"),)
+TRACE_ID, PARENT_SPAN_ID = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
+TRACEPARENT_METADATA = (("traceparent", f"00-{TRACE_ID}-{PARENT_SPAN_ID}-01"),)
 
 
-class Span(NamedTuple):
+class SpanSummary(NamedTuple):
     """What is the same for both servers."""
 
     name: str
@@ -49,16 +49,16 @@ class Span(NamedTuple):
     events: list[str]
 
 
-class Collector:
+class FakeCollector:
     """Takes spans by OTLP."""
 
     def __init__(self) -> None:
         self.resources: list[dict[str, Any]] = []
-        self._found: list[Any] = []
+        self._received: list[Any] = []
         handler = grpc.unary_unary_rpc_method_handler(
             self._export,
-            collector.ExportTraceServiceRequest.FromString,
-            collector.ExportTraceServiceResponse.SerializeToString,
+            trace_service.ExportTraceServiceRequest.FromString,
+            trace_service.ExportTraceServiceResponse.SerializeToString,
         )
         service = "opentelemetry.proto.collector.trace.v1.TraceService"
         self.server = grpc.server(ThreadPoolExecutor(1))
@@ -69,46 +69,51 @@ class Collector:
         self.server.start()
 
     def _export(self, request: Any, context: Any) -> Any:
-        for of_resource in request.resource_spans:
-            self.resources.append(_values(of_resource.resource.attributes))
-            for scope in of_resource.scope_spans:
-                self._found += scope.spans
-        return collector.ExportTraceServiceResponse()
+        for resource_spans in request.resource_spans:
+            self.resources.append(_attributes_to_dict(resource_spans.resource.attributes))
+            for scope in resource_spans.scope_spans:
+                self._received += scope.list_spans
+        return trace_service.ExportTraceServiceResponse()
 
-    def spans(self) -> list[Span]:
-        """Those of `TRACE`, each after the one that it is in."""
-        mine = [span for span in self._found if span.trace_id.hex() == TRACE]
-        names = {span.span_id: span.name for span in mine}
-        mine.sort(key=lambda span: (span.start_time_unix_nano, span.kind != 2))
+    def list_spans(self) -> list[SpanSummary]:
+        """Those of `TRACE_ID`, each after the one that it is in."""
+        spans = [span for span in self._received if span.trace_id.hex() == TRACE_ID]
+        names = {span.span_id: span.name for span in spans}
+        spans.sort(key=lambda span: (span.start_time_unix_nano, span.kind != 2))
         return [
-            Span(
+            SpanSummary(
                 span.name,
                 names.get(span.parent_span_id, span.parent_span_id.hex()),
                 span.kind,
                 span.status.code,
-                _values(span.attributes),
+                _attributes_to_dict(span.attributes),
                 [event.name for event in span.events],
             )
-            for span in mine
+            for span in spans
         ]
 
 
-def _values(attributes: Any) -> dict[str, Any]:
-    return {one.key: getattr(one.value, one.value.WhichOneof("value")) for one in attributes}
+def _attributes_to_dict(attributes: Any) -> dict[str, Any]:
+    return {
+        attribute.key: getattr(attribute.value, attribute.value.WhichOneof("value"))
+        for attribute in attributes
+    }
 
 
 @pytest.fixture
-def collectors() -> Iterator[tuple[Collector, Collector]]:
-    made = Collector(), Collector()
-    yield made
-    for one in made:
-        one.server.stop(None)
+def collectors() -> Iterator[tuple[FakeCollector, FakeCollector]]:
+    pair = FakeCollector(), FakeCollector()
+    yield pair
+    for collector in pair:
+        collector.server.stop(None)
 
 
-def traced(members: MemberFactory, binary: Path, to: int, rate: int = 0) -> Member:
+def start_traced_member(
+    members: MemberFactory, binary: Path, collector_port: int, rate: int = 0
+) -> MemberProcess:
     flags = [
         "--enable-distributed-tracing",
-        f"--distributed-tracing-address=127.0.0.1:{to}",
+        f"--distributed-tracing-address=127.0.0.1:{collector_port}",
         f"--distributed-tracing-sampling-rate={rate}",
         "--distributed-tracing-service-name=store",
         "--distributed-tracing-instance-id=first",
@@ -116,64 +121,71 @@ def traced(members: MemberFactory, binary: Path, to: int, rate: int = 0) -> Memb
     return members(binary, flags=flags).start()
 
 
-def call(channel: grpc.Channel, rpc: Rpc, metadata: Any = WITH_PARENT, **fields: Any) -> None:
+def call_rpc(
+    channel: grpc.Channel, rpc: RpcMethod, metadata: Any = TRACEPARENT_METADATA, **fields: Any
+) -> None:
     method = channel.unary_unary(rpc.path)
     with suppress(grpc.RpcError):  # the span tells of it
         method(rpc.request(**fields).SerializeToString(), timeout=20, metadata=metadata)
 
 
-def story(member: Member) -> None:
+def send_requests(member: MemberProcess) -> None:
     exists = pb.Compare(key=b"q", target=pb.Compare.VERSION, result=pb.Compare.GREATER)
     with grpc.insecure_channel(member.endpoint.removeprefix("http://")) as channel:
-        call(channel, PUT, key=b"a", value=b"secret")
-        call(channel, RANGE, key=b"a", range_end=b"b", limit=3, keys_only=True)
-        call(channel, PUT)  # no key
-        call(channel, PUT, key=b"x", lease=5)  # no such lease
-        call(channel, RANGE, key=b"a", revision=999)
-        call(channel, TXN, compare=[exists], success=[op("put", key=b"z")])
-        call(channel, TXN, success=[op("range", key=b"z")], failure=[op("range", key=b"y")])
-        call(channel, DELETE_RANGE, key=b"a", range_end=b"c")
-        call(channel, COMPACT, revision=2)
-        call(channel, LEASE_GRANT, TTL=100, ID=77)
-        call(channel, LEASE_REVOKE, ID=77)
-        call(channel, RANGE, metadata=(), key=b"of no trace")
+        call_rpc(channel, PUT, key=b"a", value=b"secret")
+        call_rpc(channel, RANGE, key=b"a", range_end=b"b", limit=3, keys_only=True)
+        call_rpc(channel, PUT)  # no key
+        call_rpc(channel, PUT, key=b"x", lease=5)  # no such lease
+        call_rpc(channel, RANGE, key=b"a", revision=999)
+        call_rpc(channel, TXN, compare=[exists], success=[txn_op("put", key=b"z")])
+        call_rpc(
+            channel, TXN, success=[txn_op("range", key=b"z")], failure=[txn_op("range", key=b"y")]
+        )
+        call_rpc(channel, DELETE_RANGE, key=b"a", range_end=b"c")
+        call_rpc(channel, COMPACT, revision=2)
+        call_rpc(channel, LEASE_GRANT, TTL=100, ID=77)
+        call_rpc(channel, LEASE_REVOKE, ID=77)
+        call_rpc(channel, RANGE, metadata=(), key=b"of no trace")
 
 
-def test_spans_are_those_of_etcd(
-    members: MemberFactory, new_etcd: Path, kvorum: Path, collectors: tuple[Collector, Collector]
+def test_spans_match_etcd(
+    members: MemberFactory,
+    etcd37_binary: Path,
+    kvorum: Path,
+    collectors: tuple[FakeCollector, FakeCollector],
 ) -> None:
-    for binary, to in zip((new_etcd, kvorum), collectors, strict=True):
-        member = traced(members, binary, to.port)
-        story(member)
+    for binary, collector in zip((etcd37_binary, kvorum), collectors, strict=True):
+        member = start_traced_member(members, binary, collector.port)
+        send_requests(member)
         member.stop()  # it sends what waits
-    old, new = (to.spans() for to in collectors)
-    for span in (*old, *new):
+    expected, actual = (collector.list_spans() for collector in collectors)
+    for span in (*expected, *actual):
         assert span.attributes.pop("server.port", 0) != 0 or span.kind != 2
-    assert new == old
-    assert len(new) == 21
+    assert actual == expected
+    assert len(actual) == 21
     assert collectors[1].resources[0] == collectors[0].resources[0]
 
 
-def test_a_share_of_the_calls_begins_a_trace(
-    members: MemberFactory, kvorum: Path, collectors: tuple[Collector, Collector]
+def test_sampled_call_starts_new_trace(
+    members: MemberFactory, kvorum: Path, collectors: tuple[FakeCollector, FakeCollector]
 ) -> None:
-    to = collectors[0]
-    member = traced(members, kvorum, to.port, rate=1_000_000)
+    collector = collectors[0]
+    member = start_traced_member(members, kvorum, collector.port, rate=1_000_000)
     with grpc.insecure_channel(member.endpoint.removeprefix("http://")) as channel:
-        call(channel, RANGE, metadata=(), key=b"a")
+        call_rpc(channel, RANGE, metadata=(), key=b"a")
     member.stop()
-    assert "etcdserverpb.KV/Range" in {span.name for span in to._found}
+    assert "etcdserverpb.KV/Range" in {span.name for span in collector._received}
 
 
-def test_a_collector_that_is_gone_harms_nobody(members: MemberFactory, kvorum: Path) -> None:
-    member = traced(members, kvorum, 1, rate=1_000_000)
-    story(member)
+def test_unreachable_collector_only_logs_errors(members: MemberFactory, kvorum: Path) -> None:
+    member = start_traced_member(members, kvorum, 1, rate=1_000_000)
+    send_requests(member)
     assert member.stop() == -signal.SIGTERM
-    told = [line for line in member.log_entries() if line["msg"] == "failed to send traces"]
-    assert told
+    errors = [line for line in member.log_entries() if line["msg"] == "failed to send traces"]
+    assert errors
 
 
-def test_without_the_extra_a_start_says_what_is_missing(
+def test_startup_error_names_missing_tracing_extra(
     members: MemberFactory, kvorum: Path, tmp_path: Path
 ) -> None:
     package = tmp_path / "opentelemetry"
@@ -185,8 +197,8 @@ def test_without_the_extra_a_start_says_what_is_missing(
     assert "pip install 'kvorum[tracing]'" in member.log_text()
 
 
-def test_a_client_of_ours_says_which_span_it_is_in(
-    members: MemberFactory, kvorum: Path, collectors: tuple[Collector, Collector]
+def test_client_propagates_trace_context(
+    members: MemberFactory, kvorum: Path, collectors: tuple[FakeCollector, FakeCollector]
 ) -> None:
     """Each of its calls is a span in that of the program, and what the server did is in the call's.
     What goes on by itself, as the renewal of a lease, has none."""
@@ -199,10 +211,10 @@ def test_a_client_of_ours_says_which_span_it_is_in(
     provider = sdk.TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     trace.set_tracer_provider(provider)
-    to = collectors[0]
-    member = traced(members, kvorum, to.port)
+    collector = collectors[0]
+    member = start_traced_member(members, kvorum, collector.port)
 
-    async def ask() -> None:
+    async def get_async() -> None:
         async with AsyncClient(member.endpoint) as db:
             await db.get("a")
 
@@ -210,19 +222,25 @@ def test_a_client_of_ours_says_which_span_it_is_in(
         with Client(member.endpoint) as db:
             db.put("a", "")
             with db.lock("l", ttl=1) as lock:
-                granted = lock._until
-                wait_for(lambda: lock._until > granted, "renewal")
-            with pytest.raises(Lost):
+                initial_expiry = lock._expires_at
+                wait_for(lambda: lock._expires_at > initial_expiry, "renewal")
+            with pytest.raises(LeaseLost):
                 db.put("x", "", lease=5)
-        asyncio.run(ask())
+        asyncio.run(get_async())
     member.stop()
-    *mine, outer = exporter.get_finished_spans()
+    *client_spans, outer = exporter.get_finished_spans()
     assert outer.context == order.get_span_context()
-    assert {span.parent.span_id for span in mine} == {outer.context.span_id}
-    served = {(span.parent_span_id.hex(), span.name) for span in to._found if span.kind == 2}
-    assert served >= {(f"{span.context.span_id:016x}", span.name) for span in mine}
-    names = [span.name.rpartition("/")[2] for span in mine]
+    assert {span.parent.span_id for span in client_spans} == {outer.context.span_id}
+    server_spans = {
+        (span.parent_span_id.hex(), span.name) for span in collector._received if span.kind == 2
+    }
+    assert server_spans >= {(f"{span.context.span_id:016x}", span.name) for span in client_spans}
+    names = [span.name.rpartition("/")[2] for span in client_spans]
     assert names.count("Put") == 2
     assert {"Range", "LeaseGrant", "Txn", "LeaseRevoke"} <= set(names)
     assert "LeaseKeepAlive" not in names
-    assert [span.attributes["rpc.response.status_code"] for span in mine if not span.status.is_ok]
+    assert [
+        span.attributes["rpc.response.status_code"]
+        for span in client_spans
+        if not span.status.is_ok
+    ]

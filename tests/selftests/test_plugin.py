@@ -5,14 +5,14 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from tests.harness.forked import Forked
+from tests.harness.forked import ForkedProcess
 from tests.harness.ports import free_port
-from tests.harness.rpc import STATUS, Client
+from tests.harness.rpc import STATUS, GrpcClient
 
 
 def test_grpcio_starts_no_threads_in_a_forked_child() -> None:
-    with Client(f"127.0.0.1:{free_port()}") as client:
-        assert client.raw(STATUS.path, b"").code == "UNAVAILABLE"
+    with GrpcClient(f"127.0.0.1:{free_port()}") as client:
+        assert client.call_raw(STATUS.path, b"").code == "UNAVAILABLE"
         if not (pid := os.fork()):
             os._exit(len(list(Path("/proc/self/task").iterdir())))
-        assert Forked(pid, []).wait() == 1
+        assert ForkedProcess(pid, []).wait() == 1

@@ -12,11 +12,11 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from messages import TARGET, declarations
-from packages import HERE, NotHad, environment, packages
+from messages import OUTPUT_PATH, generate_declarations
+from packages import SCRIPT_DIR, NpmInstallError, build_node_env, install_npm_packages
 
-VENDOR: Final = HERE.parents[1] / "src" / "kvorum" / "sidecar" / "ui" / "vendor"
-ORIGINS: Final = {
+VENDOR_DIR: Final = SCRIPT_DIR.parents[1] / "src" / "kvorum" / "sidecar" / "ui" / "vendor"
+UPSTREAM_DIRS: Final = {
     "diff/array.js": "diff/libesm",
     "diff/base.js": "diff/libesm",
     "hooks.mjs": "preact/hooks/dist",
@@ -32,29 +32,30 @@ ORIGINS: Final = {
 
 
 def main() -> int:
-    if TARGET.read_text() != declarations():
+    if OUTPUT_PATH.read_text() != generate_declarations():
         print("gateway.d.ts is out of date: python tools/ui/messages.py")
         return 1
     try:
-        found = packages()
-    except NotHad as why:
-        print(f"The dashboard's types were not checked: {why}")
+        node_modules = install_npm_packages()
+    except NpmInstallError as error:
+        print(f"The dashboard's types were not checked: {error}")
         return 1 if os.environ.get("CI") else 0
-    other = sorted(_changed(found))
-    if other:
-        print("not as in their packages:", *other)
-    command = [found / ".bin" / "tsc", "--project", HERE / "tsconfig.json"]
-    return subprocess.run(command, env=environment(), check=False).returncode or len(other)
+    modified = sorted(_find_modified_vendor_files(node_modules))
+    if modified:
+        print("not as in their packages:", *modified)
+    command = [node_modules / ".bin" / "tsc", "--project", SCRIPT_DIR / "tsconfig.json"]
+    return subprocess.run(command, env=build_node_env(), check=False).returncode or len(modified)
 
 
-def _changed(found: Path) -> set[str]:
+def _find_modified_vendor_files(node_modules: Path) -> set[str]:
     """Files that are not those of the packages, and such that nobody knows."""
-    files = (path for path in VENDOR.rglob("*") if path.is_file() and path.suffix != ".txt")
-    shipped = {str(path.relative_to(VENDOR)): path for path in files}
-    return (shipped.keys() ^ ORIGINS.keys()) | {
+    files = (path for path in VENDOR_DIR.rglob("*") if path.is_file() and path.suffix != ".txt")
+    shipped = {str(path.relative_to(VENDOR_DIR)): path for path in files}
+    return (shipped.keys() ^ UPSTREAM_DIRS.keys()) | {
         name
         for name, path in shipped.items()
-        if name in ORIGINS and path.read_bytes() != (found / ORIGINS[name] / name).read_bytes()
+        if name in UPSTREAM_DIRS
+        and path.read_bytes() != (node_modules / UPSTREAM_DIRS[name] / name).read_bytes()
     }
 
 

@@ -6,20 +6,20 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from kvorum.client.settings import Path, Settings, read_settings
+from kvorum.client.settings import ClientSettings, StrPath, resolve_settings
 
 GrpcOptions: TypeAlias = Mapping[str, Any] | Iterable[tuple[str, Any]]
 
-_SERVER_NAME: Final = "grpc.ssl_target_name_override"
+_SERVER_NAME_OPTION: Final = "grpc.ssl_target_name_override"
 """The only gRPC option that has an effect: the name to expect in the servers' certificates."""
 
 
-class Certificates(NamedTuple):
+class CertificateFiles(NamedTuple):
     """The files for TLS. Without a CA certificate, the system's CAs are trusted."""
 
-    ca_cert: Path | None = None
-    cert_key: Path | None = None
-    cert_cert: Path | None = None
+    ca_cert: StrPath | None = None
+    cert_key: StrPath | None = None
+    cert_cert: StrPath | None = None
 
 
 class Endpoint:
@@ -31,11 +31,11 @@ class Endpoint:
         host: str,
         port: int | str,
         secure: bool = True,
-        creds: Certificates | None = None,
+        creds: CertificateFiles | None = None,
         time_retry: float = 300.0,
         opts: GrpcOptions | None = None,
     ) -> None:
-        if not isinstance(creds, Certificates | None):
+        if not isinstance(creds, CertificateFiles | None):
             raise TypeError(f"creds must come from Etcd3Client.get_secure_creds(), not {creds!r}")
         self.host = host
         self.port = port
@@ -49,9 +49,9 @@ class Endpoint:
         return f"{'https' if self.secure else 'http'}://{self.netloc}"
 
 
-def settings_for(
+def build_client_settings(
     endpoints: Sequence[Endpoint], user: str | None, password: str | None, timeout: float
-) -> Settings:
+) -> ClientSettings:
     """Return the client's settings. Raises ValueError if the arguments do not fit together, and
     FileNotFoundError if a certificate file is missing."""
     if not endpoints:
@@ -59,13 +59,13 @@ def settings_for(
     if (user is None) != (password is None):
         raise ValueError("pass both user and password, or neither")
     tls = {
-        (one.credentials or Certificates(), one.opts.get(_SERVER_NAME, ""))
-        for one in endpoints
-        if one.secure
+        (endpoint.credentials or CertificateFiles(), endpoint.opts.get(_SERVER_NAME_OPTION, ""))
+        for endpoint in endpoints
+        if endpoint.secure
     }
     if len(tls) > 1:
         raise ValueError("all secure endpoints must have the same creds and server name")
-    files, server_name = tls.pop() if tls else (Certificates(), "")
+    files, server_name = tls.pop() if tls else (CertificateFiles(), "")
     if bool(files.cert_key) != bool(files.cert_cert):
         raise ValueError("pass both cert_key and cert_cert, or neither")
     paths = (files.ca_cert, files.cert_cert, files.cert_key)
@@ -73,9 +73,9 @@ def settings_for(
         if path:
             os.stat(path)
     urls = tuple(map(str, endpoints))
-    settings = read_settings(urls, (user, password), paths, tls=None, timeout=timeout)
-    if server_name and (given := settings.credentials):
+    settings = resolve_settings(urls, (user, password), paths, tls=None, timeout=timeout)
+    if server_name and (credentials := settings.credentials):
         return settings._replace(
-            credentials=type(given)(given.rules._replace(server_name=server_name))
+            credentials=type(credentials)(credentials.config._replace(server_name=server_name))
         )
     return settings

@@ -12,7 +12,7 @@ from etcd3 import exceptions
 from kvorum.client.errors import Compacted, Error, OutcomeUnknown, Unavailable
 from kvorum.common.errors import Code
 
-_BY_STATUS: Final = {
+_EXCEPTION_BY_STATUS: Final = {
     "DEADLINE_EXCEEDED": exceptions.ConnectionTimeoutError,
     "FAILED_PRECONDITION": exceptions.PreconditionFailedError,
     "INTERNAL": exceptions.InternalServerError,
@@ -20,17 +20,17 @@ _BY_STATUS: Final = {
 
 
 @contextmanager
-def translating() -> Iterator[None]:
+def translate_errors() -> Iterator[None]:
     """Replace the client's exceptions in this block."""
     try:
         yield
     except Error as error:
-        raise _translated(error) from error
+        raise _to_etcd3_exception(error) from error
 
 
 @contextmanager
-def translating_watch() -> Iterator[None]:
-    """Like `translating`, but for watches, which have two exceptions of their own."""
+def translate_watch_errors() -> Iterator[None]:
+    """Like `translate_errors`, but for watches, which have two exceptions of their own."""
     try:
         yield
     except Compacted as error:
@@ -38,12 +38,12 @@ def translating_watch() -> Iterator[None]:
     except Error as error:
         if error.code == "DEADLINE_EXCEEDED":
             raise exceptions.WatchTimedOut(str(error)) from error
-        raise _translated(error) from error
+        raise _to_etcd3_exception(error) from error
 
 
-def _translated(error: Error) -> Exception:
-    if error.code in _BY_STATUS:
-        return _BY_STATUS[error.code](str(error))
+def _to_etcd3_exception(error: Error) -> Exception:
+    if error.code in _EXCEPTION_BY_STATUS:
+        return _EXCEPTION_BY_STATUS[error.code](str(error))
     if isinstance(error, Unavailable | OutcomeUnknown):
         return exceptions.ConnectionFailedError(f"etcd connection failed: {error}")
     status = error.code if error.code in Code.__members__ else "UNKNOWN"
@@ -51,9 +51,9 @@ def _translated(error: Error) -> Exception:
     grpc = sys.modules.get("grpc")
     if grpc is None:
         return exceptions.RpcError(Code[status], error.message)
-    return _also(grpc.RpcError)(grpc.StatusCode[status], error.message)
+    return _make_rpc_error_class(grpc.RpcError)(grpc.StatusCode[status], error.message)
 
 
 @cache
-def _also(base: type[Exception]) -> type[exceptions.RpcError]:
+def _make_rpc_error_class(base: type[Exception]) -> type[exceptions.RpcError]:
     return type("RpcError", (exceptions.RpcError, base), {"__module__": exceptions.__name__})

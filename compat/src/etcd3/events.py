@@ -11,14 +11,14 @@ class Event:
 
     def __init__(self, event: mvccpb.Event) -> None:
         self._event = event
-        now, before = event.kv, event.prev_kv
-        self.key, self.prev_key = now.key, before.key
-        self.value, self.prev_value = now.value, before.value
-        self.version, self.prev_version = now.version, before.version
-        self.lease, self.prev_lease = now.lease, before.lease
-        self.mod_revision, self.prev_mod_revision = now.mod_revision, before.mod_revision
-        self.create_revision = now.create_revision
-        self.prev_create_revision = before.create_revision
+        current, previous = event.kv, event.prev_kv
+        self.key, self.prev_key = current.key, previous.key
+        self.value, self.prev_value = current.value, previous.value
+        self.version, self.prev_version = current.version, previous.version
+        self.lease, self.prev_lease = current.lease, previous.lease
+        self.mod_revision, self.prev_mod_revision = current.mod_revision, previous.mod_revision
+        self.create_revision = current.create_revision
+        self.prev_create_revision = previous.create_revision
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} key={self.key!r} value={self.value!r}>"

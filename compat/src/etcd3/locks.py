@@ -10,7 +10,7 @@ from uuid import uuid4
 from etcd3.exceptions import Etcd3Exception, RevisionCompactedError, RpcError, WatchTimedOut
 from etcd3.leases import Lease
 from etcd3.transactions import Create, Delete, Get, Put, Txn, Value
-from kvorum.client.methods import TXN_AGAIN
+from kvorum.client.methods import RETRYABLE_TXN
 from kvorum.common.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
@@ -37,32 +37,32 @@ class Lock:
     def acquire(self, timeout: float | None = 10) -> bool:
         """Wait up to ``timeout`` seconds for the lock, or indefinitely if it is None. Return
         whether the lock was acquired."""
-        until = None if timeout is None else monotonic() + timeout
-        while revision := self._attempt():
-            left = None if until is None else until - monotonic()
-            if left is not None and left <= 0:
+        deadline = None if timeout is None else monotonic() + timeout
+        while revision := self._try_acquire():
+            remaining = None if deadline is None else deadline - monotonic()
+            if remaining is not None and remaining <= 0:
                 return False
             try:
                 # Starting after the attempt's revision includes a release that came in between.
-                self.etcd_client.watch_once(self.key, left, start_revision=revision + 1)
+                self.etcd_client.watch_once(self.key, remaining, start_revision=revision + 1)
             except WatchTimedOut:
-                if until is not None and monotonic() >= until:
+                if deadline is not None and monotonic() >= deadline:
                     return False
             except RevisionCompactedError:
                 continue
         return True
 
-    def _attempt(self) -> int:
+    def _try_acquire(self) -> int:
         """Try to create the key. Return 0 on success, or else a revision at which it existed."""
         lease = self.etcd_client.lease(self.ttl)
-        claim = Txn([Create(self.key) == 0], [Put(self.key, self.uuid, lease)], [Get(self.key)])
+        txn = Txn([Create(self.key) == 0], [Put(self.key, self.uuid, lease)], [Get(self.key)])
         try:
             # This may be sent twice, because the new lease identifies a key that it has created.
-            answer = self.etcd_client._ask(TXN_AGAIN, claim.build_request())
-            if answer.succeeded or answer.responses[0].response_range.kvs[0].lease == lease.id:
+            response = self.etcd_client._send_request(RETRYABLE_TXN, txn.build_request())
+            if response.succeeded or response.responses[0].response_range.kvs[0].lease == lease.id:
                 self.lease = lease
                 return 0
-            return answer.header.revision
+            return response.header.revision
         finally:
             # After an error, this also deletes the key if it was created. If it fails, the lease
             # expires.

@@ -8,7 +8,7 @@ from typing import Any, ClassVar, Self, TypeAlias
 
 from etcd3.leases import Lease
 from etcd3.utils import lease_to_id, to_bytes
-from kvorum.client.data import Data
+from kvorum.client.data import StrOrBytes
 from kvorum.common.pb import etcdserverpb as pb
 
 
@@ -20,27 +20,27 @@ class BaseCompare:
     _field: ClassVar[str]
     """The field of etcd's ``Compare`` message that holds the operand."""
 
-    def __init__(self, key: Data, range_end: Data | None = None) -> None:
+    def __init__(self, key: StrOrBytes, range_end: StrOrBytes | None = None) -> None:
         self.key = key
         self.range_end = range_end
         self.op: int | None = None
         self.value: Any = None
 
-    def _compared(self, op: int, value: object) -> Self:
+    def _set_comparison(self, op: int, value: object) -> Self:
         self.op, self.value = op, value
         return self
 
     def __eq__(self, other: object) -> Self:  # type: ignore[override]
-        return self._compared(pb.Compare.EQUAL, other)
+        return self._set_comparison(pb.Compare.EQUAL, other)
 
     def __ne__(self, other: object) -> Self:  # type: ignore[override]
-        return self._compared(pb.Compare.NOT_EQUAL, other)
+        return self._set_comparison(pb.Compare.NOT_EQUAL, other)
 
     def __lt__(self, other: object) -> Self:
-        return self._compared(pb.Compare.LESS, other)
+        return self._set_comparison(pb.Compare.LESS, other)
 
     def __gt__(self, other: object) -> Self:
-        return self._compared(pb.Compare.GREATER, other)
+        return self._set_comparison(pb.Compare.GREATER, other)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self.key!r}, op={self.op}, value={self.value!r}>"
@@ -51,7 +51,7 @@ class BaseCompare:
             raise ValueError(f"the condition on {self.key!r} needs one of ==, !=, < and >")
         operand = to_bytes(self.value) if self._field == "value" else int(self.value)
         fields: dict[str, Any] = {"target": self._target, "result": self.op, self._field: operand}
-        return pb.Compare(**_span(self.key, self.range_end), **fields)
+        return pb.Compare(**_build_key_range_args(self.key, self.range_end), **fields)
 
 
 class Value(BaseCompare):
@@ -82,8 +82,8 @@ class Mod(BaseCompare):
 class Put:
     """Writes a key."""
 
-    key: Data
-    value: Data
+    key: StrOrBytes
+    value: StrOrBytes
     lease: Lease | int | None = None
     prev_kv: bool = False
 
@@ -100,23 +100,25 @@ class Put:
 class Get:
     """Reads a key, or all keys up to ``range_end``."""
 
-    key: Data
-    range_end: Data | None = None
+    key: StrOrBytes
+    range_end: StrOrBytes | None = None
 
     def build_request(self) -> pb.RangeRequest:
-        return pb.RangeRequest(**_span(self.key, self.range_end))
+        return pb.RangeRequest(**_build_key_range_args(self.key, self.range_end))
 
 
 @dataclass
 class Delete:
     """Deletes a key, or all keys up to ``range_end``."""
 
-    key: Data
-    range_end: Data | None = None
+    key: StrOrBytes
+    range_end: StrOrBytes | None = None
     prev_kv: bool = False
 
     def build_request(self) -> pb.DeleteRangeRequest:
-        return pb.DeleteRangeRequest(**_span(self.key, self.range_end), prev_kv=self.prev_kv)
+        return pb.DeleteRangeRequest(
+            **_build_key_range_args(self.key, self.range_end), prev_kv=self.prev_kv
+        )
 
 
 @dataclass
@@ -130,19 +132,19 @@ class Txn:
     def build_request(self) -> pb.TxnRequest:
         return pb.TxnRequest(
             compare=[condition.build_message() for condition in self.compare],
-            success=[_wrapped(operation) for operation in self.success or ()],
-            failure=[_wrapped(operation) for operation in self.failure or ()],
+            success=[_to_request_op(operation) for operation in self.success or ()],
+            failure=[_to_request_op(operation) for operation in self.failure or ()],
         )
 
 
 Operation: TypeAlias = Put | Get | Delete | Txn
 
 
-def _span(key: Data, range_end: Data | None) -> dict[str, Any]:
+def _build_key_range_args(key: StrOrBytes, range_end: StrOrBytes | None) -> dict[str, Any]:
     return {"key": to_bytes(key), "range_end": to_bytes(range_end or b"")}
 
 
-def _wrapped(operation: Operation) -> pb.RequestOp:
+def _to_request_op(operation: Operation) -> pb.RequestOp:
     match operation:
         case Put():
             return pb.RequestOp(request_put=operation.build_request())

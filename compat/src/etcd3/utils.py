@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from kvorum.common.keyranges import end_of
+from kvorum.common.keyranges import get_prefix_range_end
 
 if TYPE_CHECKING:
     from etcd3.leases import Lease
@@ -21,7 +21,7 @@ def to_bytes(maybe_bytestring: str | bytes) -> bytes:
 
 def prefix_range_end(prefix: bytes) -> bytes:
     """Return the ``range_end`` that selects all keys with this prefix."""
-    return end_of(bytes(prefix))
+    return get_prefix_range_end(bytes(prefix))
 
 
 def increment_last_byte(byte_string: bytes) -> bytes:
@@ -31,5 +31,5 @@ def increment_last_byte(byte_string: bytes) -> bytes:
 
 def lease_to_id(lease: Lease | int | None) -> int:
     """Return the ID of a lease that is given as an object or an ID, or 0 for None."""
-    given: Any = getattr(lease, "id", lease)
-    return int(given or 0)
+    lease_id: Any = getattr(lease, "id", lease)
+    return int(lease_id or 0)

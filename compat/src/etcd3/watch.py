@@ -11,24 +11,24 @@ from itertools import count
 from typing import Any, Final, TypeAlias
 from weakref import WeakValueDictionary
 
-from etcd3._errors import translating_watch
+from etcd3._errors import translate_watch_errors
 from etcd3.events import Event, new_event
 from etcd3.exceptions import WatchTimedOut
 from etcd3.utils import to_bytes
-from kvorum.client.blocking.changes import Changes
+from kvorum.client.blocking.changes import WatchStream
 from kvorum.client.blocking.transport import Transport
-from kvorum.client.data import Data
-from kvorum.client.plans.keys import View
-from kvorum.client.session import Late
+from kvorum.client.data import StrOrBytes
+from kvorum.client.plans.keys import SessionView
+from kvorum.client.session import DeadlineExceeded
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import mvccpb
 
 log: Final = logging.getLogger(__name__)
 
-Callback: TypeAlias = Callable[[Any], object]
+WatchCallback: TypeAlias = Callable[[Any], object]
 """Receives each `WatchResponse`, or the exception that has ended the watch."""
 
-_FILTERED: Final[dict[int, int]] = {
+_EVENT_TYPE_BY_FILTER: Final[dict[int, int]] = {
     pb.WatchCreateRequest.NOPUT: mvccpb.Event.PUT,
     pb.WatchCreateRequest.NODELETE: mvccpb.Event.DELETE,
 }
@@ -49,109 +49,117 @@ class Watch:
     def __init__(
         self,
         transport: Transport,
-        view: View,
-        key: Data,
+        view: SessionView,
+        key: StrOrBytes,
         *,
-        range_end: Data | None = None,
+        range_end: StrOrBytes | None = None,
         start_revision: int | None = None,
         progress_notify: bool = False,
         filters: Iterable[int] | None = None,
         prev_kv: bool = False,
     ) -> None:
         try:
-            self._omitted = {_FILTERED[one] for one in filters or ()}
+            self._omitted_types = {
+                _EVENT_TYPE_BY_FILTER[filter_type] for filter_type in filters or ()
+            }
         except KeyError as error:
             raise ValueError(f"a filter must be NOPUT or NODELETE, not {error}") from None
         self._progress_notify = progress_notify
-        self._until = view.until
-        self.is_cancelled = False
-        span = to_bytes(key), to_bytes(range_end or b"")
+        self._deadline = view.deadline
+        self.is_canceled = False
+        key_range = to_bytes(key), to_bytes(range_end or b"")
         after = start_revision - 1 if start_revision else None
-        self._changes = Changes(transport, view, span, after=after, previous=prev_kv)
+        self._stream = WatchStream(transport, view, key_range, after=after, previous=prev_kv)
         # Not a method of this object: with such a cycle, an abandoned watch would keep its
         # connection until the next garbage collection.
-        self._answers: deque[pb.WatchResponse] = deque()
-        self._changes.on_answer = self._answers.append
-        with translating_watch():
-            self._changes.start()
+        self._responses: deque[pb.WatchResponse] = deque()
+        self._stream.on_response = self._responses.append
+        with translate_watch_errors():
+            self._stream.start()
 
     def __iter__(self) -> Iterator[WatchResponse]:
         try:
-            while not self.is_cancelled:
-                yield from self._read()
+            while not self.is_canceled:
+                yield from self._read_responses()
         finally:
-            self._changes.stop()
+            self._stream.cancel_call()
 
-    def _read(self) -> Iterator[WatchResponse]:
+    def _read_responses(self) -> Iterator[WatchResponse]:
         """Wait for responses, even during an outage. Raises WatchTimedOut at the view's
         ``until``."""
-        delivered = self._changes.position
+        delivered = self._stream.position
         try:
-            with translating_watch():
-                self._changes.read(self._until)
-        except Late:
+            with translate_watch_errors():
+                self._stream.read(self._deadline)
+        except DeadlineExceeded:
             raise WatchTimedOut("no event arrived in time") from None
         except RuntimeError:
-            if not self.is_cancelled:  # otherwise, the client was closed during a reconnect
+            if not self.is_canceled:  # otherwise, the client was closed during a reconnect
                 raise
-        while self._answers and not self.is_cancelled:
-            answer = self._answers.popleft()
+        while self._responses and not self.is_canceled:
+            response = self._responses.popleft()
             events = [
                 new_event(event)
-                for event in answer.events
+                for event in response.events
                 # A member that lags behind may send events from before the watch started.
-                if event.kv.mod_revision > delivered and event.type not in self._omitted
+                if event.kv.mod_revision > delivered and event.type not in self._omitted_types
             ]
-            if events or (self._progress_notify and not answer.events):
-                yield WatchResponse(answer.header, events)
+            if events or (self._progress_notify and not response.events):
+                yield WatchResponse(response.header, events)
 
     def cancel(self) -> None:
         """Stop the watch. A loop over it ends without an error."""
-        self.is_cancelled = True
-        self._changes.close()
+        self.is_canceled = True
+        self._stream.close()
 
 
 class Watcher:
     """The watches of one client."""
 
-    def __init__(self, transport: Transport, view: View) -> None:
+    def __init__(self, transport: Transport, view: SessionView) -> None:
         self._transport = transport
         self._view = view
         self._ids = count()
         self._watches: WeakValueDictionary[int, Watch] = WeakValueDictionary()
-        self._registering = threading.Lock()
-        self._calling = threading.Lock()
+        self._registry_lock = threading.Lock()
+        self._callback_lock = threading.Lock()
         """Held during each callback. python-etcd3 runs all callbacks of a client in one thread, so
         programs rely on them not overlapping."""
 
-    def start(self, key: Data, until: float | None = None, **options: Any) -> tuple[int, Watch]:
-        """Create a watch and return it with its ID. It times out at the time ``until`` of the
+    def start(
+        self, key: StrOrBytes, deadline: float | None = None, **options: Any
+    ) -> tuple[int, Watch]:
+        """Create a watch and return it with its ID. It times out at the time ``deadline`` of the
         monotonic clock."""
-        watch = Watch(self._transport, self._view.changed(until=until), key, **options)
-        with self._registering:
+        watch = Watch(self._transport, self._view.replace(deadline=deadline), key, **options)
+        with self._registry_lock:
             watch_id = next(self._ids)
             self._watches[watch_id] = watch
         return watch_id, watch
 
-    def add_callback(self, key: Data, callback: Callback, **options: Any) -> int:
+    def add_callback(self, key: StrOrBytes, callback: WatchCallback, **options: Any) -> int:
         """Create a watch with a thread that calls ``callback``. Return the watch's ID."""
         watch_id, watch = self.start(key, **options)
         name = f"etcd3 watch {watch_id}"
-        threading.Thread(target=self._serve, args=(watch, callback), name=name, daemon=True).start()
+        threading.Thread(
+            target=self._dispatch_responses, args=(watch, callback), name=name, daemon=True
+        ).start()
         return watch_id
 
-    def _serve(self, watch: Watch, callback: Callback) -> None:
+    def _dispatch_responses(self, watch: Watch, callback: WatchCallback) -> None:
         try:
             for response in watch:
-                self._call(watch, callback, response)
+                self._invoke_callback(watch, callback, response)
         except Exception as error:
-            self._call(watch, callback, error)
+            self._invoke_callback(watch, callback, error)
 
-    def _call(self, watch: Watch, callback: Callback, news: WatchResponse | Exception) -> None:
-        with self._calling:
+    def _invoke_callback(
+        self, watch: Watch, callback: WatchCallback, result: WatchResponse | Exception
+    ) -> None:
+        with self._callback_lock:
             try:
-                if not watch.is_cancelled:
-                    callback(news)
+                if not watch.is_canceled:
+                    callback(result)
             except Exception:
                 log.exception("a watch callback failed")
 
@@ -162,7 +170,7 @@ class Watcher:
 
     def close(self) -> None:
         """Stop all watches."""
-        with self._registering:
+        with self._registry_lock:
             watches = list(self._watches.values())
         for watch in watches:
             watch.cancel()

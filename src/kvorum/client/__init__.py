@@ -23,51 +23,51 @@ if TYPE_CHECKING:
     from kvorum.client.aio.admin import AsyncCluster as AsyncCluster
     from kvorum.client.aio.client import AsyncClient as AsyncClient
     from kvorum.client.aio.client import AsyncTransaction as AsyncTransaction
-    from kvorum.client.aio.handles import AsyncAnnouncement as AsyncAnnouncement
+    from kvorum.client.aio.handles import AsyncEphemeralKey as AsyncEphemeralKey
     from kvorum.client.aio.handles import AsyncMirror as AsyncMirror
-    from kvorum.client.aio.held import AsyncHeld as AsyncHeld
+    from kvorum.client.aio.held import AsyncManagedResource as AsyncManagedResource
     from kvorum.client.aio.held import AsyncMutex as AsyncMutex
     from kvorum.client.aio.watch import AsyncWatch as AsyncWatch
     from kvorum.client.blocking.admin import Auth as Auth
     from kvorum.client.blocking.admin import Cluster as Cluster
     from kvorum.client.blocking.client import Client as Client
     from kvorum.client.blocking.client import Transaction as Transaction
-    from kvorum.client.blocking.handles import Announcement as Announcement
+    from kvorum.client.blocking.handles import EphemeralKey as EphemeralKey
     from kvorum.client.blocking.handles import Mirror as Mirror
-    from kvorum.client.blocking.held import Held as Held
+    from kvorum.client.blocking.held import ManagedResource as ManagedResource
     from kvorum.client.blocking.held import Mutex as Mutex
     from kvorum.client.blocking.watch import Watch as Watch
-    from kvorum.client.data import Access as Access
-    from kvorum.client.data import Change as Change
-    from kvorum.client.data import Committed as Committed
-    from kvorum.client.data import Data as Data
+    from kvorum.client.data import CommitResult as CommitResult
     from kvorum.client.data import Entry as Entry
     from kvorum.client.data import Member as Member
+    from kvorum.client.data import MemberStatus as MemberStatus
     from kvorum.client.data import Permission as Permission
-    from kvorum.client.data import Status as Status
-    from kvorum.client.errors import Busy as Busy
+    from kvorum.client.data import PermissionType as PermissionType
+    from kvorum.client.data import StrOrBytes as StrOrBytes
+    from kvorum.client.data import WatchEvent as WatchEvent
+    from kvorum.client.errors import AccessDenied as AccessDenied
     from kvorum.client.errors import Compacted as Compacted
-    from kvorum.client.errors import Denied as Denied
     from kvorum.client.errors import Error as Error
-    from kvorum.client.errors import Full as Full
-    from kvorum.client.errors import Lost as Lost
+    from kvorum.client.errors import InvalidRequest as InvalidRequest
+    from kvorum.client.errors import InvalidValue as InvalidValue
+    from kvorum.client.errors import LeaseLost as LeaseLost
     from kvorum.client.errors import OutcomeUnknown as OutcomeUnknown
-    from kvorum.client.errors import Refused as Refused
-    from kvorum.client.errors import Stale as Stale
+    from kvorum.client.errors import QuotaExceeded as QuotaExceeded
+    from kvorum.client.errors import StaleMirror as StaleMirror
     from kvorum.client.errors import Unavailable as Unavailable
-    from kvorum.client.errors import Unfit as Unfit
+    from kvorum.client.errors import WaitTimeout as WaitTimeout
     from kvorum.client.lease import Lease as Lease
     from kvorum.client.lease import Lock as Lock
-    from kvorum.client.plans.transactions import Guard as Guard
+    from kvorum.client.plans.transactions import TxnGuard as TxnGuard
     from kvorum.client.steps import Condition as Condition
     from kvorum.client.steps import Delete as Delete
-    from kvorum.client.steps import Field as Field
     from kvorum.client.steps import Get as Get
     from kvorum.client.steps import Key as Key
+    from kvorum.client.steps import KeyField as KeyField
     from kvorum.client.steps import Put as Put
-    from kvorum.client.steps import Step as Step
+    from kvorum.client.steps import TxnOp as TxnOp
 else:
-    _NAMES = {
+    _EXPORTS_BY_MODULE = {
         "aio.admin": "AsyncAuth AsyncCluster",
         "aio.client": "AsyncClient AsyncTransaction",
         "aio.handles": "AsyncAnnouncement AsyncMirror",
@@ -85,16 +85,20 @@ else:
         "plans.transactions": "Guard",
         "steps": "Condition Delete Field Get Key Put Step",
     }
-    _PLACES = {name: place for place, names in _NAMES.items() for name in names.split()}
-    __all__ = list(_PLACES)
+    _MODULE_BY_EXPORT = {
+        name: module for module, names in _EXPORTS_BY_MODULE.items() for name in names.split()
+    }
+    __all__ = list(_MODULE_BY_EXPORT)
 
     def __getattr__(name):
-        if name not in _PLACES:
+        if name not in _MODULE_BY_EXPORT:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from importlib import import_module
 
-        found = globals()[name] = getattr(import_module(f"{__name__}.{_PLACES[name]}"), name)
-        return found
+        value = globals()[name] = getattr(
+            import_module(f"{__name__}.{_MODULE_BY_EXPORT[name]}"), name
+        )
+        return value
 
     def __dir__():
         return sorted({*globals(), *__all__})

@@ -6,10 +6,10 @@ import ssl
 from contextlib import suppress
 from typing import Final
 
-from kvorum.common.net.credentials import Credentials
-from kvorum.common.net.tls.rules import BadCredentials
+from kvorum.common.net.credentials import TlsCredentials
+from kvorum.common.net.tls.rules import TlsConfigError
 
-_REASONS: Final = {
+_TLS_ERROR_HINTS: Final = {
     "CERTIFICATE_REQUIRED": "the server requires a client certificate: pass cert= and key=",
     "ALERT_UNKNOWN_CA": "the server does not trust the CA of this client's certificate",
     "ALERT_BAD_CERTIFICATE": "the server rejected this client's certificate, or received none",
@@ -24,29 +24,34 @@ _REASONS: Final = {
 """Why a connection was refused, by a part of OpenSSL's message. The first match counts."""
 
 
-class FreshCredentials(Credentials):
+class ReloadingCredentials(TlsCredentials):
     """Credentials that use the newest valid files for each new connection."""
 
     @property
     def context(self) -> ssl.SSLContext:
-        self.renew()
+        self.reload_files()
         # gunicorn's workers apply gevent's patches after the fork, which replace this class.
         if not isinstance(self._loaded.context, ssl.SSLContext):
-            with suppress(BadCredentials):
+            with suppress(TlsConfigError):
                 self._loaded = self._load()
         return super().context
 
-    def renew(self) -> bool:
+    def reload_files(self) -> bool:
         """Load the files again if they have changed. Return whether they were loaded."""
-        with suppress(BadCredentials):  # one of the files does not exist yet
-            return self.look() or self.look()  # a change counts once it has been seen twice
+        with suppress(TlsConfigError):  # one of the files does not exist yet
+            return (
+                self.reload_if_changed() or self.reload_if_changed()
+            )  # a change counts once it has been seen twice
         return False
 
 
-def refused(credentials: Credentials | None, text: str) -> str:
+def explain_tls_failure(credentials: TlsCredentials | None, message: str) -> str:
     """Explain which side refused the connection, and why, based on OpenSSL's message. Return an
     empty text if the certificate files have changed, because another attempt may then succeed."""
-    if isinstance(credentials, FreshCredentials) and credentials.renew():
+    if isinstance(credentials, ReloadingCredentials) and credentials.reload_files():
         return ""
-    reason = next((reason for sign, reason in _REASONS.items() if sign in text), "TLS failed")
-    return f"{reason} ({text})"
+    reason = next(
+        (reason for fragment, reason in _TLS_ERROR_HINTS.items() if fragment in message),
+        "TLS failed",
+    )
+    return f"{reason} ({message})"

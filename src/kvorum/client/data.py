@@ -16,10 +16,10 @@ else:
 
     V = V_co = TypeVar("V")
 
-Data: TypeAlias = str | bytes
+StrOrBytes: TypeAlias = str | bytes
 """A key or a value. Text is encoded as UTF-8. Keys that are not valid UTF-8 are returned as text
 with surrogate escapes, like Python's file names, so you can pass them back unchanged."""
-Access: TypeAlias = Literal["read", "write", "readwrite"]
+PermissionType: TypeAlias = Literal["read", "write", "readwrite"]
 """What a permission allows."""
 
 
@@ -49,9 +49,9 @@ class Entry(Generic[V_co]):
         does not match the client's type."""
         if self.model is bytes:
             return self.raw  # type: ignore[return-value]
-        from kvorum.client.models import load
+        from kvorum.client.models import deserialize
 
-        return load(self.key, self.raw, self.model)  # type: ignore[no-any-return]
+        return deserialize(self.key, self.raw, self.model)  # type: ignore[no-any-return]
 
     @property
     def text(self) -> str:
@@ -66,7 +66,7 @@ class Entry(Generic[V_co]):
 
 
 @dataclass(frozen=True, slots=True)
-class Change(Generic[V_co]):
+class WatchEvent(Generic[V_co]):
     """A change of one key."""
 
     key: str
@@ -81,7 +81,7 @@ class Change(Generic[V_co]):
 
 
 @dataclass(frozen=True, slots=True)
-class Committed(Generic[V_co]):
+class CommitResult(Generic[V_co]):
     """The result of a transaction. It is true if all conditions were true."""
 
     succeeded: bool
@@ -102,7 +102,7 @@ class Committed(Generic[V_co]):
 class Permission:
     """A permission of a role for a range of keys."""
 
-    access: Access
+    access: PermissionType
     """What the role may do with the keys."""
     start: str
     """The first key of the range."""
@@ -128,7 +128,7 @@ class Member:
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class MemberStatus:
     """The status of a member, as the member itself reports it."""
 
     endpoint: str

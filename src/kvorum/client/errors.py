@@ -37,35 +37,35 @@ class OutcomeUnknown(Error):
     do so. Read the current state before you retry a write."""
 
 
-class Busy(Error, TimeoutError):
+class WaitTimeout(Error, TimeoutError):
     """Raised when an operation gives up waiting for other clients."""
 
 
-class Lost(Error):
+class LeaseLost(Error):
     """Raised when a lease, lock or leadership has expired or was taken away. Stop the work that
     depends on it, then start over."""
 
 
-class Stale(Error):
+class StaleMirror(Error):
     """Raised when a mirror is older than its ``max_age``, because no majority of the servers could
     be reached."""
 
 
-class Full(Error):
+class QuotaExceeded(Error):
     """Raised when the servers have no space left. Delete keys, compact, defragment, and disarm the
     alarm."""
 
 
-class Denied(Error):
+class AccessDenied(Error):
     """Raised when the credentials are wrong, or when the user lacks permission."""
 
 
-class Refused(Error):
+class InvalidRequest(Error):
     """Raised when the request is invalid or too large, or when a certificate file cannot be used.
     Correct the program or its settings."""
 
 
-class Unfit(Error, ValueError):
+class InvalidValue(Error, ValueError):
     """Raised when a value does not match the type of a `typed` client. The message names the
     key."""
 
@@ -79,13 +79,13 @@ class Compacted(Error):
         """Only changes after this revision are still available. 0 if it is not known."""
 
     def __str__(self) -> str:
-        known = (
+        suffix = (
             f"; only changes after revision {self.revision} are available" if self.revision else ""
         )
-        return self.message + known
+        return self.message + suffix
 
 
-NO_TOKEN: Final = frozenset(
+INVALID_TOKEN_MESSAGES: Final = frozenset(
     {
         "etcdserver: invalid auth token",
         # Users or roles have changed since the token was issued.
@@ -96,9 +96,9 @@ NO_TOKEN: Final = frozenset(
 )
 """Errors of requests that had no effect because they lacked a valid token."""
 
-TLS: Final = "[SSL: "
+TLS_ERROR_MARKER: Final = "[SSL: "
 """Marks errors that come from OpenSSL."""
-_NOT_DONE: Final = frozenset(
+_NOT_APPLIED_MESSAGES: Final = frozenset(
     {
         "etcdserver: no leader",
         "etcdserver: rpc not supported for learner",
@@ -108,51 +108,55 @@ _NOT_DONE: Final = frozenset(
 )
 """Errors of a member that has not carried out the request. Another member may accept it, or the
 same one a little later."""
-_TRANSIENT: Final = frozenset(
+_TRANSIENT_CODES: Final = frozenset(
     {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Code.INTERNAL}
 )
 """Status codes that do not depend on the request itself."""
-_ENDED_CONTEXT: Final = frozenset({"context canceled", "context deadline exceeded"})
+_CONTEXT_ERROR_MESSAGES: Final = frozenset({"context canceled", "context deadline exceeded"})
 """etcd 3.5 reports these with the code UNKNOWN, although the request may have taken effect."""
-_DENIED: Final = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED})
-_COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
+_DENIED_CODES: Final = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED})
+_COMPACTED_MESSAGE: Final = "etcdserver: mvcc: required revision has been compacted"
 # The gRPC status of these is ambiguous: etcd returns InvalidArgument for a wrong password and for a
 # malformed request.
-_BY_TEXT: Final[dict[str, type[Error]]] = {
-    "etcdserver: requested lease not found": Lost,
-    "etcdserver: authentication failed, invalid user ID or password": Denied,
-    "etcdserver: user name is empty": Denied,
-    "etcdserver: mvcc: database space exceeded": Full,
-    _COMPACTED: Compacted,
+_ERROR_BY_MESSAGE: Final[dict[str, type[Error]]] = {
+    "etcdserver: requested lease not found": LeaseLost,
+    "etcdserver: authentication failed, invalid user ID or password": AccessDenied,
+    "etcdserver: user name is empty": AccessDenied,
+    "etcdserver: mvcc: database space exceeded": QuotaExceeded,
+    _COMPACTED_MESSAGE: Compacted,
 }
 
 
-def is_undone(error: RpcError) -> bool:
+def was_not_applied(error: RpcError) -> bool:
     """Whether the request certainly had no effect, so that another server can be asked."""
-    return error.unprocessed or error.message in _NOT_DONE
+    return error.unprocessed or error.message in _NOT_APPLIED_MESSAGES
 
 
-def is_passing(error: RpcError) -> bool:
+def is_transient(error: RpcError) -> bool:
     """Whether the same request may succeed later, or on another server."""
-    return error.code in _TRANSIENT or error.message in _ENDED_CONTEXT or is_undone(error)
+    return (
+        error.code in _TRANSIENT_CODES
+        or error.message in _CONTEXT_ERROR_MESSAGES
+        or was_not_applied(error)
+    )
 
 
-def explained(error: RpcError, *, undone: bool = True, endpoint: str = "") -> Error:
-    """Return the client's exception for a gRPC status. For temporary failures, ``undone`` says
+def to_client_error(error: RpcError, *, not_applied: bool = True, endpoint: str = "") -> Error:
+    """Return the client's exception for a gRPC status. For temporary failures, ``not_applied`` says
     whether the request certainly had no effect, and ``endpoint`` is the server that failed."""
-    name = Code(error.code).name if error.code in _CODES else str(error.code)
-    kind = _BY_TEXT.get(error.message)
-    if kind is None:
-        if is_passing(error):
-            kind = Unavailable if undone else OutcomeUnknown
-        elif error.code in _DENIED:
-            kind = Denied
+    code_name = Code(error.code).name if error.code in _GRPC_CODES else str(error.code)
+    error_type = _ERROR_BY_MESSAGE.get(error.message)
+    if error_type is None:
+        if is_transient(error):
+            error_type = Unavailable if not_applied else OutcomeUnknown
+        elif error.code in _DENIED_CODES:
+            error_type = AccessDenied
         else:
-            kind = Refused
-    found = kind(error.message, name)
-    found.endpoint = endpoint
-    return found
+            error_type = InvalidRequest
+    client_error = error_type(error.message, code_name)
+    client_error.endpoint = endpoint
+    return client_error
 
 
 # Before Python 3.12, ``in`` does not accept a number for an enum.
-_CODES: Final = frozenset(map(int, Code))
+_GRPC_CODES: Final = frozenset(map(int, Code))

@@ -5,39 +5,39 @@ from __future__ import annotations
 import os
 import time
 
-from kvorum.client.arguments import seconds
+from kvorum.client.arguments import check_seconds
 
 
-def now() -> float:
+def boottime() -> float:
     """Return the time in seconds, by a clock that also counts while this machine is suspended,
     because the servers' clocks do. The ages of mirrors and the lifetimes of leases are measured
     with it."""
-    return time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)
+    return time.monotonic() if _CLOCK_ID is None else time.clock_gettime(_CLOCK_ID)
 
 
 # On macOS, CLOCK_MONOTONIC counts during a suspension. Windows has neither of these clocks.
-_CLOCK: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
+_CLOCK_ID: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 
 
 class Lease:
     """A lease that this client holds. To have a key deleted when the lease ends, pass the lease as
     ``lease=`` when you write the key."""
 
-    def __init__(self, id: int, ttl: int, until: float) -> None:
+    def __init__(self, id: int, ttl: int, expires_at: float) -> None:
         self.id = id
         """The ID of the lease on the server."""
         self.ttl = ttl
         """The lifetime granted by the server, in seconds. etcd grants a minimum of about two."""
-        self._until = until
-        self._process = os.getpid()
-        self._next_heartbeat = float("inf")
+        self._expires_at = expires_at
+        self._pid = os.getpid()
+        self._heartbeat_deadline = float("inf")
 
     @property
     def held(self) -> bool:
         """Whether the lease is guaranteed to still be valid. The client checks its own clock, and
         treats the lease as expired no later than the server does. Always false in a forked
         process."""
-        return now() < self._until and self._process == os.getpid()
+        return boottime() < self._expires_at and self._pid == os.getpid()
 
     def heartbeat(self, timeout: float) -> None:
         """Report progress, and promise to do so again within `timeout` seconds. If the program
@@ -47,18 +47,18 @@ class Lease:
         Until the first call, the lease is renewed for as long as the process lives, even if the
         code that holds it hangs.
         """
-        self._next_heartbeat = now() + seconds("timeout", timeout, some=True)
+        self._heartbeat_deadline = boottime() + check_seconds("timeout", timeout, positive=True)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id:x}, {'held' if self.held else 'not held'}>"
 
-    def renewed(self, until: float) -> None:
-        """Note that the server keeps the lease until this time, by the clock of `now`."""
-        self._until = until
+    def set_expiry(self, expires_at: float) -> None:
+        """Note that the server keeps the lease until this time, by the clock of `boottime`."""
+        self._expires_at = expires_at
 
-    def end(self) -> None:
+    def mark_ended(self) -> None:
         """Note that the lease was lost or released."""
-        self._until = 0.0
+        self._expires_at = 0.0
 
 
 class Lock(Lease):
@@ -66,7 +66,7 @@ class Lock(Lease):
     lock is released or lost, pass the lock as ``lease=`` when you write the key."""
 
     def __init__(self, lease: Lease, *, key: str, raw_key: bytes, token: int) -> None:
-        super().__init__(lease.id, lease.ttl, lease._until)
+        super().__init__(lease.id, lease.ttl, lease._expires_at)
         self.key = key
         """The key that represents the lock in the store, without the client's namespace."""
         self.raw_key = raw_key

@@ -8,21 +8,23 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvorum.client.errors import Unfit
+from kvorum.client.errors import InvalidValue
 
 
-def check(model: Any) -> Any:
+def require_model_library(model: Any) -> Any:
     """Return the model. Raises ImportError if the library that it needs is not installed."""
     if not hasattr(model, "model_validate_json"):
         try:
             import msgspec  # noqa: F401
         except ImportError:
-            text = f"values of type {_name(model)} require: pip install 'kvorum[typed]'"
-            raise ImportError(text) from None
+            message = (
+                f"values of type {_format_model_name(model)} require: pip install 'kvorum[typed]'"
+            )
+            raise ImportError(message) from None
     return model
 
 
-def load(key: str, raw: bytes, model: Any) -> Any:
+def deserialize(key: str, raw: bytes, model: Any) -> Any:
     """Convert a stored value to an object. Raises Unfit if it does not match the model."""
     try:
         if hasattr(model, "model_validate_json"):
@@ -31,14 +33,18 @@ def load(key: str, raw: bytes, model: Any) -> Any:
 
         return msgspec.json.decode(raw, type=model)
     except Exception as error:
-        raise Unfit(f"the value of {key!r} does not match {_name(model)}: {error}") from error
+        raise InvalidValue(
+            f"the value of {key!r} does not match {_format_model_name(model)}: {error}"
+        ) from error
 
 
-def dump(value: Any, model: Any) -> bytes:
+def serialize(value: Any, model: Any) -> bytes:
     """Convert an object to JSON. Raises TypeError if it is text or bytes instead of an object."""
     # msgspec would turn text into a JSON string, which could not be read as this model.
     if isinstance(value, str | bytes) and model is not str:
-        raise TypeError(f"this client accepts only values of type {_name(model)}, not {value!r}")
+        raise TypeError(
+            f"this client accepts only values of type {_format_model_name(model)}, not {value!r}"
+        )
     if hasattr(value, "model_dump_json"):
         return str.encode(value.model_dump_json())
     import msgspec
@@ -46,5 +52,5 @@ def dump(value: Any, model: Any) -> bytes:
     return msgspec.json.encode(value)
 
 
-def _name(model: Any) -> str:
+def _format_model_name(model: Any) -> str:
     return model.__name__ if isinstance(model, type) else str(model)

@@ -10,40 +10,40 @@ from kvorum.client.errors import Error, Unavailable
 
 log: Final = logging.getLogger("kvorum.client")
 
-_FIRST_PAUSE: Final = 0.05
-_LONGEST_PAUSE: Final = 1.0
+_MIN_BACKOFF_SECONDS: Final = 0.05
+_MAX_BACKOFF_SECONDS: Final = 1.0
 """Seconds between two attempts."""
 
 
-class Outage:
-    """Decides how long ``what`` pauses between attempts, and logs when an outage starts and ends.
-    ``until`` is the time on the monotonic clock at which to give up; None waits indefinitely."""
+class OutageBackoff:
+    """Decides how long ``description`` pauses between attempts, and logs when an outage starts and ends.
+    ``deadline`` is the time on the monotonic clock at which to give up; None waits indefinitely."""
 
-    def __init__(self, what: str, until: float | None = None) -> None:
-        self._what = what
-        self._until = until
-        self._pause = 0.0
+    def __init__(self, description: str, deadline: float | None = None) -> None:
+        self._description = description
+        self._deadline = deadline
+        self._delay = 0.0
 
-    def pause(self, error: Error) -> float:
+    def next_delay(self, error: Error) -> float:
         """Return the seconds until the next attempt. Raises Unavailable if the time is up."""
-        left = _LONGEST_PAUSE if self._until is None else self._until - monotonic()
-        if left <= 0:
-            raise recast(error, Unavailable) from None
-        if not self._pause:
-            log.warning("%s is waiting for a server: %s", self._what, error)
-        self._pause = min(self._pause * 2 or _FIRST_PAUSE, _LONGEST_PAUSE)
-        return min(self._pause, left)
+        remaining = _MAX_BACKOFF_SECONDS if self._deadline is None else self._deadline - monotonic()
+        if remaining <= 0:
+            raise convert_error(error, Unavailable) from None
+        if not self._delay:
+            log.warning("%s is waiting for a server: %s", self._description, error)
+        self._delay = min(self._delay * 2 or _MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
+        return min(self._delay, remaining)
 
-    def end(self) -> None:
+    def reset(self) -> None:
         """Note that a server has responded."""
-        if self._pause:
-            log.warning("%s has reached a server again", self._what)
-        self._pause = 0.0
+        if self._delay:
+            log.warning("%s has reached a server again", self._description)
+        self._delay = 0.0
 
 
-def recast(error: Error, kind: type[Error]) -> Error:
+def convert_error(error: Error, error_type: type[Error]) -> Error:
     """Return the same failure as another exception, because it means something else to the caller
     than it did for a single request."""
-    other = kind(error.message, error.code)
-    other.endpoint = error.endpoint
-    return other
+    converted = error_type(error.message, error.code)
+    converted.endpoint = error.endpoint
+    return converted

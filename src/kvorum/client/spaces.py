@@ -4,27 +4,27 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from kvorum.common.keyranges import end_of
+from kvorum.common.keyranges import get_prefix_range_end
 
 if TYPE_CHECKING:
-    from kvorum.client.data import Data  # only for types: importing dataclasses takes 10 ms
+    from kvorum.client.data import StrOrBytes  # only for types: importing dataclasses takes 10 ms
 
 
-class Missing:
+class MissingType:
     """The type of arguments that were not passed, where None has a meaning."""
 
 
-MISSING: Final = Missing()
-_FIRST: Final = b"\0"
+MISSING: Final = MissingType()
+_MIN_KEY: Final = b"\0"
 """The lowest possible key, because etcd does not allow an empty one."""
-_TO_THE_END: Final = b"\0"
+_UNBOUNDED_END: Final = b"\0"
 """As the end of a range, this means that there is no upper limit."""
 
-Span = tuple[bytes, bytes]
+RequestRange = tuple[bytes, bytes]
 """A key and the end of its range, as in etcd's requests."""
 
 
-def encode(data: Data) -> bytes:
+def key_to_bytes(data: StrOrBytes) -> bytes:
     """Return a key, or a part of one, as bytes. Raises TypeError if it is not text or bytes."""
     try:
         return data if isinstance(data, bytes) else data.encode("utf-8", "surrogateescape")
@@ -32,82 +32,82 @@ def encode(data: Data) -> bytes:
         raise TypeError(f"a key must be text or bytes, not {data!r}") from None
 
 
-def decode(raw: bytes) -> str:
+def key_to_str(raw: bytes) -> str:
     """Return a key as text."""
     return raw.decode("utf-8", "surrogateescape")
 
 
-class Space:
+class KeyNamespace:
     """The keys that a client can see: all of them, or those with a prefix, which the client leaves
     out."""
 
-    __slots__ = ("_cut", "prefix")
+    __slots__ = ("_prefix_length", "prefix")
 
     def __init__(self, prefix: bytes = b"") -> None:
         self.prefix = prefix
-        self._cut = len(prefix)
+        self._prefix_length = len(prefix)
 
-    def name(self, raw: bytes) -> str:
+    def to_client_key(self, raw: bytes) -> str:
         """Return the client's name for one of the server's keys."""
-        return raw[self._cut :].decode("utf-8", "surrogateescape")
+        return raw[self._prefix_length :].decode("utf-8", "surrogateescape")
 
-    def key(self, key: Data) -> bytes:
+    def to_server_key(self, key: StrOrBytes) -> bytes:
         """Return the server's key for one of the client's. Raises ValueError if it is empty."""
-        raw = encode(key)
+        raw = key_to_bytes(key)
         if not raw:
             raise ValueError("a key must not be empty")
         return self.prefix + raw
 
-    def span(
+    def resolve_range(
         self,
-        key: Data | None = None,
-        prefix: Data | None = None,
-        start: Data | None = None,
-        end: Data | Missing | None = MISSING,
-    ) -> Span:
+        key: StrOrBytes | None = None,
+        prefix: StrOrBytes | None = None,
+        start: StrOrBytes | None = None,
+        end: StrOrBytes | MissingType | None = MISSING,
+    ) -> RequestRange:
         """Return the range that the arguments select: a single key, a ``prefix``, or ``start`` and
         ``end``. Raises TypeError for any other combination."""
-        bounded = start is not None or not isinstance(end, Missing)
+        bounded = start is not None or not isinstance(end, MissingType)
         if (key is not None) + (prefix is not None) + bounded != 1:
             raise TypeError("pass a key, prefix=, or start= and end=")
         if key is not None:
-            return self.key(key), b""
+            return self.to_server_key(key), b""
         if prefix is not None:
-            whole = self.prefix + encode(prefix)
-            return whole or _FIRST, end_of(whole)
-        if start is None or isinstance(end, Missing):
+            full_prefix = self.prefix + key_to_bytes(prefix)
+            return full_prefix or _MIN_KEY, get_prefix_range_end(full_prefix)
+        if start is None or isinstance(end, MissingType):
             raise TypeError(
                 "pass both start= and end=; end=None means that there is no upper limit"
             )
-        return self._between(encode(start), end)
+        return self._resolve_bounds(key_to_bytes(start), end)
 
-    def _between(self, start: bytes, end: Data | None) -> Span:
+    def _resolve_bounds(self, start: bytes, end: StrOrBytes | None) -> RequestRange:
         if end is None:
-            return self.prefix + start or _FIRST, end_of(self.prefix)
-        below = encode(end)
+            return self.prefix + start or _MIN_KEY, get_prefix_range_end(self.prefix)
+        raw_end = key_to_bytes(end)
         # In etcd, an empty end selects only the key ``start``, and a zero byte means that there is
         # no upper limit, so a delete would continue to the last key.
-        if not below or (below == _TO_THE_END and not self.prefix):
+        if not raw_end or (raw_end == _UNBOUNDED_END and not self.prefix):
             raise ValueError("this end= excludes every key; for no upper limit, use end=None")
-        return self.prefix + start or _FIRST, self.prefix + below
+        return self.prefix + start or _MIN_KEY, self.prefix + raw_end
 
-    def several(
+    def resolve_range_or_all(
         self,
-        prefix: Data | Missing | None,
-        start: Data | Missing | None,
-        end: Data | Missing | None,
-        key: Data | Missing | None = MISSING,
-    ) -> Span:
-        """Like `span`, for calls that select all keys by default. Passing None as a name raises
+        prefix: StrOrBytes | MissingType | None,
+        start: StrOrBytes | MissingType | None,
+        end: StrOrBytes | MissingType | None,
+        key: StrOrBytes | MissingType | None = MISSING,
+    ) -> RequestRange:
+        """Like `resolve_range`, for calls that select all keys by default. Passing None as a name raises
         TypeError: it is probably a mistake, and does not mean all keys."""
-        if all(isinstance(name, Missing) for name in (key, prefix, start, end)):
+        if all(isinstance(arg, MissingType) for arg in (key, prefix, start, end)):
             prefix = b""
         key, prefix, start = (
-            None if isinstance(name, Missing) else name for name in (key, prefix, start)
+            None if isinstance(arg, MissingType) else arg for arg in (key, prefix, start)
         )
-        return self.span(key, prefix, start, end)
+        return self.resolve_range(key, prefix, start, end)
 
-    def queue(self, name: Data) -> Span:
+    def lock_queue_range(self, name: StrOrBytes) -> RequestRange:
         """Return the range of keys in which clients queue for a lock or an election."""
-        below = self.key(name) + b"/"
-        return below, end_of(below)
+        prefix = self.to_server_key(name) + b"/"
+        return prefix, get_prefix_range_end(prefix)

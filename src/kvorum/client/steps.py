@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, Generic, NoReturn, Self, TypeAlias, TypeVar, overload
 
-from kvorum.client.arguments import LOWEST, whole
-from kvorum.client.data import Data, V_co
-from kvorum.client.spaces import MISSING, Missing, decode, encode
+from kvorum.client.arguments import INT64_MIN, check_int
+from kvorum.client.data import StrOrBytes, V_co
+from kvorum.client.spaces import MISSING, MissingType, key_to_bytes, key_to_str
 
 if TYPE_CHECKING:
     from kvorum.client.lease import Lease
@@ -29,7 +29,7 @@ class Condition:
 
     __slots__ = ("field", "key", "operator", "value")
 
-    def __init__(self, key: str, field: str, operator: int, value: Data | int) -> None:
+    def __init__(self, key: str, field: str, operator: int, value: StrOrBytes | int) -> None:
         self.key = key
         self.field = field
         self.operator = operator
@@ -41,11 +41,11 @@ class Condition:
         )
 
     def __repr__(self) -> str:
-        sign = ("==", ">", "<", "!=")[self.operator]
-        return f"Key({self.key!r}).{self.field} {sign} {self.value!r}"
+        symbol = ("==", ">", "<", "!=")[self.operator]
+        return f"Key({self.key!r}).{self.field} {symbol} {self.value!r}"
 
 
-class Field(Generic[T]):
+class KeyField(Generic[T]):
     """A property of a key that the server knows. Compare it with ``==``, ``!=``, ``<`` or ``>`` to
     get a `Condition`.
 
@@ -60,25 +60,25 @@ class Field(Generic[T]):
         self._key = key
         self._name = name
 
-    def _compared(self, operator: int, other: T) -> Condition:
-        wanted = (str, bytes) if self._name == "value" else int
-        if not isinstance(other, wanted) or isinstance(other, bool):
+    def _make_condition(self, operator: int, other: T) -> Condition:
+        expected_type = (str, bytes) if self._name == "value" else int
+        if not isinstance(other, expected_type) or isinstance(other, bool):
             raise TypeError(f"a key's {self._name} cannot be compared with {other!r}")
         if isinstance(other, int):
-            whole(self._name, other, LOWEST)
+            check_int(self._name, other, INT64_MIN)
         return Condition(self._key, self._name, operator, other)
 
     def __eq__(self, other: T) -> Condition:  # type: ignore[override]
-        return self._compared(EQUAL, other)
+        return self._make_condition(EQUAL, other)
 
     def __ne__(self, other: T) -> Condition:  # type: ignore[override]
-        return self._compared(NOT_EQUAL, other)
+        return self._make_condition(NOT_EQUAL, other)
 
     def __lt__(self, other: T) -> Condition:
-        return self._compared(LESS, other)
+        return self._make_condition(LESS, other)
 
     def __gt__(self, other: T) -> Condition:
-        return self._compared(GREATER, other)
+        return self._make_condition(GREATER, other)
 
 
 class Key(str):
@@ -87,8 +87,8 @@ class Key(str):
 
     __slots__ = ()
 
-    def __new__(cls, key: Data) -> Self:
-        return super().__new__(cls, decode(encode(key)))
+    def __new__(cls, key: StrOrBytes) -> Self:
+        return super().__new__(cls, key_to_str(key_to_bytes(key)))
 
     @property
     def missing(self) -> Condition:
@@ -101,29 +101,29 @@ class Key(str):
         return Condition(self, "create_revision", GREATER, 0)
 
     @property
-    def value(self) -> Field[Data]:
+    def value(self) -> KeyField[StrOrBytes]:
         """The value, to be compared with text or bytes."""
-        return Field(self, "value")
+        return KeyField(self, "value")
 
     @property
-    def version(self) -> Field[int]:
+    def version(self) -> KeyField[int]:
         """How many times the key has been written since it was created."""
-        return Field(self, "version")
+        return KeyField(self, "version")
 
     @property
-    def create_revision(self) -> Field[int]:
+    def create_revision(self) -> KeyField[int]:
         """The revision at which the key was created."""
-        return Field(self, "create_revision")
+        return KeyField(self, "create_revision")
 
     @property
-    def mod_revision(self) -> Field[int]:
+    def mod_revision(self) -> KeyField[int]:
         """The revision of the last write."""
-        return Field(self, "mod_revision")
+        return KeyField(self, "mod_revision")
 
     @property
-    def lease(self) -> Field[int]:
+    def lease(self) -> KeyField[int]:
         """The ID of the lease that the key is attached to, or 0."""
-        return Field(self, "lease")
+        return KeyField(self, "lease")
 
 
 class Put(Generic[V_co]):
@@ -134,7 +134,7 @@ class Put(Generic[V_co]):
 
     def __init__(
         self,
-        key: Data,
+        key: StrOrBytes,
         value: V_co | str,
         *,
         ttl: int | None = None,
@@ -142,26 +142,26 @@ class Put(Generic[V_co]):
     ) -> None:
         self.key = key
         self.value = value
-        self.ttl = None if ttl is None else whole("ttl", ttl, 1)
+        self.ttl = None if ttl is None else check_int("ttl", ttl, 1)
         self.lease = lease
 
 
-class _Keys:
+class _RangeOp:
     __slots__ = ("end", "key", "prefix", "start")
 
     @overload
-    def __init__(self, key: Data) -> None: ...
+    def __init__(self, key: StrOrBytes) -> None: ...
     @overload
-    def __init__(self, *, prefix: Data) -> None: ...
+    def __init__(self, *, prefix: StrOrBytes) -> None: ...
     @overload
-    def __init__(self, *, start: Data, end: Data | None) -> None: ...
+    def __init__(self, *, start: StrOrBytes, end: StrOrBytes | None) -> None: ...
     def __init__(
         self,
-        key: Data | None = None,
+        key: StrOrBytes | None = None,
         *,
-        prefix: Data | None = None,
-        start: Data | None = None,
-        end: Data | Missing | None = MISSING,
+        prefix: StrOrBytes | None = None,
+        start: StrOrBytes | None = None,
+        end: StrOrBytes | MissingType | None = MISSING,
     ) -> None:
         self.key = key
         self.prefix = prefix
@@ -169,17 +169,17 @@ class _Keys:
         self.end = end
 
 
-class Get(_Keys):
+class Get(_RangeOp):
     """Read a key, all keys with a `prefix`, or the keys from `start` up to `end`."""
 
     __slots__ = ()
 
 
-class Delete(_Keys):
+class Delete(_RangeOp):
     """Delete a key, all keys with a `prefix`, or the keys from `start` up to `end`."""
 
     __slots__ = ()
 
 
-Step: TypeAlias = Put[V_co] | Get | Delete
+TxnOp: TypeAlias = Put[V_co] | Get | Delete
 """One operation of a transaction."""

@@ -9,16 +9,16 @@ from opentelemetry import trace
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from kvorum.client.errors import Error
-from kvorum.client.session import Plan, Send
+from kvorum.client.session import Plan, SendStep
 
 T = TypeVar("T")
 
 # The program may configure its tracer provider later: OpenTelemetry's tracer then finds it.
 _TRACER: Final = trace.get_tracer("kvorum.client")
-_NAME: Final = TraceContextTextMapPropagator()
+_PROPAGATOR: Final = TraceContextTextMapPropagator()
 
 
-def traced(plan: Plan[T], path: str) -> Plan[T]:
+def wrap_in_span(plan: Plan[T], path: str) -> Plan[T]:
     """Wrap a plan in a span. Each request carries the span's ID, so that the server's spans become
     part of the same trace."""
     name = path[1:]
@@ -26,22 +26,22 @@ def traced(plan: Plan[T], path: str) -> Plan[T]:
         name, kind=trace.SpanKind.CLIENT, attributes={"rpc.system.name": "grpc", "rpc.method": name}
     )
     carrier: dict[str, str] = {}
-    _NAME.inject(carrier, trace.set_span_in_context(span))
-    act: Any = plan.send
+    _PROPAGATOR.inject(carrier, trace.set_span_in_context(span))
+    resume: Any = plan.send
     value: Any = None
     try:
         while True:
-            step = act(value)
-            if isinstance(step, Send):
+            step = resume(value)
+            if isinstance(step, SendStep):
                 url = step.endpoint.url
                 span.set_attributes({"server.address": url.host, "server.port": url.port})
                 step = step._replace(metadata=(*step.metadata, *carrier.items()))
             try:
-                act, value = plan.send, (yield step)
+                resume, value = plan.send, (yield step)
             except Exception as error:
-                act, value = plan.throw, error
-    except StopIteration as end:
-        return end.value  # type: ignore[no-any-return]
+                resume, value = plan.throw, error
+    except StopIteration as stop:
+        return stop.value  # type: ignore[no-any-return]
     except Error as error:
         span.set_attribute("rpc.response.status_code", error.code)
         span.set_status(trace.StatusCode.ERROR, str(error))

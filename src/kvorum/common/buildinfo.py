@@ -16,23 +16,23 @@ GIT_SHA: Final = f"kvorum-{VERSION}"
 _GO_ARCH: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
-def language_version() -> str:
+def get_python_version() -> str:
     """Return a text such as ``python3.12.1``, which is shown in place of the Go version."""
     return "python" + ".".join(map(str, sys.version_info[:3]))
 
 
-def os_name() -> str:
+def get_go_os() -> str:
     """Return Go's name for the operating system, such as ``linux``."""
     return os.uname().sysname.lower()
 
 
-def arch() -> str:
+def get_go_arch() -> str:
     """Return Go's name for the processor architecture, such as ``amd64``."""
     machine = os.uname().machine
     return _GO_ARCH.get(machine, machine)
 
 
-def version_text() -> str:
+def format_version_output() -> str:
     """Return etcd's four lines, and a fifth one with Kvorum's own version.
 
     Tools read the first line, which contains the etcd release with which Kvorum is compatible.
@@ -40,7 +40,7 @@ def version_text() -> str:
     return (
         f"etcd Version: {ETCD_VERSION}\n"
         f"Git SHA: {GIT_SHA}\n"
-        f"Go Version: {language_version()}\n"
-        f"Go OS/Arch: {os_name()}/{arch()}\n"
+        f"Go Version: {get_python_version()}\n"
+        f"Go OS/Arch: {get_go_os()}/{get_go_arch()}\n"
         f"Kvorum Version: {VERSION}\n"
     )

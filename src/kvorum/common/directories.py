@@ -43,7 +43,7 @@ def fsync_directory(path: str | os.PathLike[str]) -> None:
     """Sync the names in a directory to disk: everything that was created, renamed or deleted in
     it."""
     if _IS_POSIX:
-        _fsync(path, os.O_RDONLY | os.O_DIRECTORY)
+        _fsync_path(path, os.O_RDONLY | os.O_DIRECTORY)
 
 
 def durable_rename(source: str | os.PathLike[str], target: str | os.PathLike[str]) -> None:
@@ -54,12 +54,12 @@ def durable_rename(source: str | os.PathLike[str], target: str | os.PathLike[str
     """
     # Without this, the name could reach the disk before the content, which would leave an empty
     # file.
-    _fsync(source, os.O_RDONLY if _IS_POSIX else os.O_RDWR)
+    _fsync_path(source, os.O_RDONLY if _IS_POSIX else os.O_RDWR)
     os.replace(source, target)
     fsync_directory(os.path.dirname(target) or ".")
 
 
-def _fsync(path: str | os.PathLike[str], flags: int) -> None:
+def _fsync_path(path: str | os.PathLike[str], flags: int) -> None:
     fd = os.open(path, flags)
     try:
         sync_file(fd)

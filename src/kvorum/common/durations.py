@@ -28,10 +28,10 @@ _UNITS: Final = {
     "m": MINUTE,
     "h": HOUR,
 }
-_PART: Final = re.compile(r"([0-9]*)(?:\.([0-9]*))?([^0-9.]+)")
+_COMPONENT_PATTERN: Final = re.compile(r"([0-9]*)(?:\.([0-9]*))?([^0-9.]+)")
 
 
-def parse(text: str) -> int:
+def parse_duration(text: str) -> int:
     """Return the nanoseconds in `text`: an optional sign, then numbers with units, or just 0.
 
     Raises ValueError, whose message contains the missing or unknown unit.
@@ -42,61 +42,61 @@ def parse(text: str) -> int:
         return 0
     if not unsigned:
         raise ValueError(f'invalid duration "{text}"')
-    total = sum(_parts(text, unsigned))
+    total = sum(_parse_duration_components(text, unsigned))
     if total > MAX_NANOSECONDS:
         raise ValueError(f'invalid duration "{text}": longer than 292 years')
     return -total if text[0] == "-" else total
 
 
-def _parts(text: str, unsigned: str) -> list[int]:
+def _parse_duration_components(text: str, unsigned: str) -> list[int]:
     """Return the nanoseconds of each number with its unit. `text` is for the error message."""
-    parts, at = [], 0
-    while at < len(unsigned):
-        match = _PART.match(unsigned, at)
+    parts, position = [], 0
+    while position < len(unsigned):
+        match = _COMPONENT_PATTERN.match(unsigned, position)
         if match is None:
             raise ValueError(f'missing unit in duration "{text}" (ns, us, ms, s, m or h)')
-        whole, fraction, unit = match.group(1), match.group(2) or "", match.group(3)
-        if not (whole or fraction):
+        integer, fraction, unit = match.group(1), match.group(2) or "", match.group(3)
+        if not (integer or fraction):
             raise ValueError(f'invalid duration "{text}"')
         scale = _UNITS.get(unit)
         if scale is None:
             raise ValueError(f'unknown unit "{unit}" in duration "{text}" (ns, us, ms, s, m or h)')
         # As in Go, fractions of a nanosecond are truncated.
         parts.append(
-            int(whole or "0") * scale + int(fraction or "0") * scale // 10 ** len(fraction)
+            int(integer or "0") * scale + int(fraction or "0") * scale // 10 ** len(fraction)
         )
-        at = match.end()
+        position = match.end()
     return parts
 
 
-def render(nanoseconds: int) -> str:
+def format_duration(nanoseconds: int) -> str:
     """Return the shortest exact form, as in Go: 0s, 1.5µs, 100ms, 2h0m0s."""
     if nanoseconds < 0:
-        return "-" + render(-nanoseconds)
+        return "-" + format_duration(-nanoseconds)
     if nanoseconds < SECOND:
-        return _small(nanoseconds)
+        return _format_subsecond(nanoseconds)
     minutes, rest = divmod(nanoseconds, MINUTE)
     hours, minutes = divmod(minutes, 60)
     # As in Go, all units after the first one are included even if they are 0.
-    seconds = _decimal(rest, SECOND) + "s"
+    seconds = _format_decimal(rest, SECOND) + "s"
     if hours:
         return f"{hours}h{minutes}m{seconds}"
     return f"{minutes}m{seconds}" if minutes else seconds
 
 
-def _small(nanoseconds: int) -> str:
+def _format_subsecond(nanoseconds: int) -> str:
     if nanoseconds == 0:
         return "0s"
     if nanoseconds < MICROSECOND:
         return f"{nanoseconds}ns"
     if nanoseconds < MILLISECOND:
-        return _decimal(nanoseconds, MICROSECOND) + "µs"
-    return _decimal(nanoseconds, MILLISECOND) + "ms"
+        return _format_decimal(nanoseconds, MICROSECOND) + "µs"
+    return _format_decimal(nanoseconds, MILLISECOND) + "ms"
 
 
-def _decimal(value: int, scale: int) -> str:
+def _format_decimal(value: int, scale: int) -> str:
     """Return ``value / scale`` as text without rounding. The scale must be a power of ten."""
-    whole, rest = divmod(value, scale)
+    integer, rest = divmod(value, scale)
     if not rest:
-        return str(whole)
-    return f"{whole}.{str(rest + scale)[1:].rstrip('0')}"
+        return str(integer)
+    return f"{integer}.{str(rest + scale)[1:].rstrip('0')}"

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from enum import IntEnum
 from typing import ClassVar
 
-Report = Callable[[str, BaseException], None]
+ErrorReporter = Callable[[str, BaseException], None]
 """Called when an internal error occurs while serving a client.
 
 It receives what was being served, such as ``POST /v3/kv/put`` or the path of a method, and the
@@ -69,7 +69,7 @@ class EtcdError(Exception):
         return self.message
 
 
-class FatalCorruption(Exception):
+class FatalCorruptionError(Exception):
     """The base class for corruption that stops the member.
 
     This is not an `EtcdError`, which would become the result of an entry on this member only.
@@ -81,7 +81,7 @@ def status_for_exception(error: Exception) -> tuple[Code, str]:
 
     The exception's own message is left out, because it may contain keys and values.
     """
-    if isinstance(error, FatalCorruption):
+    if isinstance(error, FatalCorruptionError):
         # With this code, etcd's clients retry a read on another member.
         return Code.UNAVAILABLE, "kvorum: this member's database is damaged"
     return Code.INTERNAL, f"internal error: {type(error).__name__}"
@@ -335,14 +335,14 @@ class ResponseDropped(
 ): ...
 
 
-class DamagedRecord(
+class CorruptRecord(
     EtcdError,
     code=Code.DATA_LOSS,
     message="kvorum: a value on this member's disk is damaged, and no other member has sent a copy",
 ): ...
 
 
-class DamagedResponse(
+class CorruptResponseValue(
     EtcdError,
     code=Code.DATA_LOSS,
     message="kvorum: the request was applied, but a value for its response is damaged on this"
@@ -350,7 +350,7 @@ class DamagedResponse(
 ): ...
 
 
-class Repairing(
+class RepairInProgress(
     EtcdError,
     code=Code.UNAVAILABLE,
     message="kvorum: this member is waiting for a copy of a damaged value",
@@ -396,7 +396,9 @@ class DeadlineExceeded(
 ): ...
 
 
-class OutOfTime(EtcdError, code=Code.DEADLINE_EXCEEDED, message="context deadline exceeded"):
+class ContextDeadlineExceeded(
+    EtcdError, code=Code.DEADLINE_EXCEEDED, message="context deadline exceeded"
+):
     """Raised when there was no leader during the whole time that the request waited.
 
     Here, etcd passes on Go's own error, so the message lacks the usual prefix.

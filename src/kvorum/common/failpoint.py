@@ -8,7 +8,7 @@ only one attribute lookup::
         failpoint.hit("walBeforeSync")
 
 On the event loop, a ``sleep`` must delay only the step after the failpoint. Coroutines therefore
-use `passed`, and steps that can be retried later use a `Rest`.
+use `hit_async`, and steps that can be retried later use a `FailpointDelay`.
 
 The effect of a failpoint is specified as terms of the form ``[mods]action[(value)]``, connected by
 ``->``. The first term whose mods allow it is executed. Mods: ``n*`` (the first n times) and ``p%``
@@ -93,17 +93,17 @@ Always access this as ``failpoint.active``, because a name imported from this mo
 old value.
 """
 
-answering = threading.Lock()
+http_response_lock = threading.Lock()
 """Held while the server responds to an HTTP request.
 
 A panic waits for this lock, so that the client that enabled it receives its response first.
 """
 
 _lock = threading.Lock()
-_points: dict[str, FailTerms] = {}  # the enabled failpoints; guarded by `_lock`
+_enabled: dict[str, FailpointTermChain] = {}  # the enabled failpoints; guarded by `_lock`
 
 
-class Effect(NamedTuple):
+class FailpointEffect(NamedTuple):
     """What the caller of a failpoint must do: wait for `delay` seconds, and use `value`.
 
     `value` is the text of a ``return`` (which can be empty), or None for any other action.
@@ -113,98 +113,100 @@ class Effect(NamedTuple):
     value: str | None
 
 
-NOTHING: Final = Effect(0.0, None)
+NO_EFFECT: Final = FailpointEffect(0.0, None)
 
-_TERM: Final = re.compile(
+_TERM_PATTERN: Final = re.compile(
     r"(?P<mods>(?:[0-9]+\*|[0-9]+(?:\.[0-9]*)?%)*)"
     r"(?P<action>off|return|sleep|panic|print)"
     r'(?:\((?P<value>"(?:[^"\\]|\\.)*"|-?[0-9]+|true|false|)\))?'
 )
-_MOD: Final = re.compile(r"([0-9.]+)([*%])")
+_MODIFIER_PATTERN: Final = re.compile(r"([0-9.]+)([*%])")
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class FailTerm:
+class FailpointTerm:
     """One action of a failpoint, with its mods."""
 
     action: str
     value: str | None
     """The text in parentheses, without quotes and escapes, or None if there are no parentheses."""
-    left: int | None
+    remaining: int | None
     """How many more times the term can be executed, or None if there is no limit."""
-    share: float
+    probability: float
     """The probability with which the term is executed."""
 
-    def allows(self) -> bool:
+    def should_trigger(self) -> bool:
         """Whether the mods allow the term to be executed now. This counts as a use of ``n*``."""
-        if self.left is not None:
-            if self.left <= 0:
+        if self.remaining is not None:
+            if self.remaining <= 0:
                 return False
-            self.left -= 1
-        return self.share >= 1 or random.random() <= self.share
+            self.remaining -= 1
+        return self.probability >= 1 or random.random() <= self.probability
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class FailTerms:
+class FailpointTermChain:
     """The effect of a failpoint: the original text, and the terms that it contains."""
 
     text: str
-    chain: list[FailTerm]
+    chain: list[FailpointTerm]
     count: int = 0
     """How many times any of the terms has been executed."""
 
 
-def parse(text: str) -> FailTerms:
+def parse_failpoint_terms(text: str) -> FailpointTermChain:
     """Parse terms. Raises ValueError, whose message contains the position of the error."""
     chain, rest = [], text.strip()
     while True:
-        match = _TERM.match(rest)
+        match = _TERM_PATTERN.match(rest)
         if match is None:
             raise ValueError(f"failpoint: cannot parse {text!r} at {rest!r}")
-        chain.append(_term(match))
+        chain.append(_parse_term(match))
         rest = rest[match.end() :]
         if not rest:
-            return FailTerms(text, chain)
+            return FailpointTermChain(text, chain)
         if not rest.startswith("->"):
             raise ValueError(f'failpoint: cannot parse {text!r} at {rest!r}, expected "->"')
         rest = rest[2:]
 
 
-def _term(match: re.Match[str]) -> FailTerm:
-    """Return the term in a match of `_TERM`."""
-    left, share = None, 1.0
-    for number, kind in _MOD.findall(match["mods"]):
+def _parse_term(match: re.Match[str]) -> FailpointTerm:
+    """Return the term in a match of `_TERM_PATTERN`."""
+    remaining, probability = None, 1.0
+    for number, kind in _MODIFIER_PATTERN.findall(match["mods"]):
         if kind == "*":
             # If a term has several mods, all of them must allow it.
-            left = int(number) if left is None else min(left, int(number))
+            remaining = int(number) if remaining is None else min(remaining, int(number))
         else:
-            share *= float(number) / 100
+            probability *= float(number) / 100
     value = match["value"]
     if value is not None and value.startswith('"'):
         value = str(json.loads(value))
-    term = FailTerm(match["action"], value, left, share)
+    term = FailpointTerm(match["action"], value, remaining, probability)
     if term.action == "sleep":
-        _sleep_seconds(term)  # report an invalid duration here, not when the failpoint is reached
+        _parse_sleep_seconds(
+            term
+        )  # report an invalid duration here, not when the failpoint is reached
     return term
 
 
-def _sleep_seconds(term: FailTerm) -> float:
+def _parse_sleep_seconds(term: FailpointTerm) -> float:
     """Return how many seconds a term sleeps. Raises ValueError if the duration is invalid."""
     text = term.value or ""
     if text.isdecimal():
         return int(text) / 1000
-    return max(0, durations.parse(text)) / durations.SECOND
+    return max(0, durations.parse_duration(text)) / durations.SECOND
 
 
-def parse_many(text: str) -> dict[str, str]:
+def parse_failpoint_list(text: str) -> dict[str, str]:
     """Split ``name=terms;name=terms`` into a dict. Raises ValueError if an entry has no "="."""
-    chosen = {}
+    terms_by_name = {}
     for entry in filter(None, (part.strip() for part in text.split(";"))):
         name, equals, terms = entry.partition("=")
         if not equals or "=" in terms:
             raise ValueError(f'bad failpoint "{entry}"')
-        chosen[name] = terms
-    return chosen
+        terms_by_name[name] = terms
+    return terms_by_name
 
 
 def enable(name: str, text: str) -> None:
@@ -215,9 +217,9 @@ def enable(name: str, text: str) -> None:
     global active
     if name not in NAMES:
         raise LookupError("failpoint: failpoint does not exist")
-    terms = parse(text)
+    terms = parse_failpoint_terms(text)
     with _lock:
-        _points[name] = terms
+        _enabled[name] = terms
         active = True
 
 
@@ -230,20 +232,20 @@ def disable(name: str) -> None:
     if name not in NAMES:
         raise LookupError("failpoint: failpoint does not exist")
     with _lock:
-        if _points.pop(name, None) is None:
+        if _enabled.pop(name, None) is None:
             raise ValueError("failpoint: failpoint is disabled")
-        active = bool(_points)
+        active = bool(_enabled)
 
 
 def disable_all() -> None:
     """Disable all failpoints."""
     global active
     with _lock:
-        _points.clear()
+        _enabled.clear()
         active = False
 
 
-def status(name: str) -> tuple[str, int]:
+def get_failpoint_status(name: str) -> tuple[str, int]:
     """Return the terms of a failpoint, and how many times any of them has been executed.
 
     The result is ("", 0) if the failpoint is disabled. Raises LookupError if the name is unknown.
@@ -251,11 +253,11 @@ def status(name: str) -> tuple[str, int]:
     if name not in NAMES:
         raise LookupError("failpoint: failpoint does not exist")
     with _lock:
-        terms = _points.get(name)
+        terms = _enabled.get(name)
         return ("", 0) if terms is None else (terms.text, terms.count)
 
 
-def evaluate(name: str) -> Effect:
+def evaluate(name: str) -> FailpointEffect:
     """Execute a failpoint, but leave the waiting to the caller. This may exit the process.
 
     Use this on the event loop, which must not be blocked.
@@ -263,49 +265,49 @@ def evaluate(name: str) -> Effect:
     assert name in NAMES, f"unknown failpoint {name!r}"
     # Several threads can reach failpoints, which count how often they are executed.
     with _lock:
-        terms = _points.get(name)
+        terms = _enabled.get(name)
         if terms is None:
-            return NOTHING
-        term = next((term for term in terms.chain if term.allows()), None)
+            return NO_EFFECT
+        term = next((term for term in terms.chain if term.should_trigger()), None)
         if term is None:
-            return NOTHING
+            return NO_EFFECT
         terms.count += 1
-    return _run(name, term)
+    return _execute_term(name, term)
 
 
-async def passed(name: str) -> None:
+async def hit_async(name: str) -> None:
     """Execute a failpoint in a coroutine. A ``sleep`` delays only the caller."""
     if active:
         await asyncio.sleep(evaluate(name).delay)
 
 
-class Rest:
+class FailpointDelay:
     """Delays a step that the event loop will retry.
 
-    ``go_on`` is called when the time has passed. The next attempt can then complete the step.
+    ``on_resume`` is called when the time has passed. The next attempt can then complete the step.
     """
 
-    def __init__(self, go_on: Callable[[], None]) -> None:
-        self._go_on = go_on
-        self.waits = False
-        self._over = False
+    def __init__(self, on_resume: Callable[[], None]) -> None:
+        self._on_resume = on_resume
+        self.is_waiting = False
+        self._elapsed = False
 
-    def holds(self, *names: str) -> bool:
+    def should_wait(self, *names: str) -> bool:
         """Execute the failpoints before a step, if necessary. Return whether the step must wait."""
         # An earlier attempt has already executed the failpoints.
-        if self.waits or self._over:
-            self._over = False
-            return self.waits
+        if self.is_waiting or self._elapsed:
+            self._elapsed = False
+            return self.is_waiting
         delay = sum(evaluate(name).delay for name in names)
         if delay:
-            self.waits = True
-            asyncio.get_running_loop().call_later(delay, self._end)
-        return self.waits
+            self.is_waiting = True
+            asyncio.get_running_loop().call_later(delay, self._on_elapsed)
+        return self.is_waiting
 
-    def _end(self) -> None:
+    def _on_elapsed(self) -> None:
         # Allow the next attempt without executing the failpoints again.
-        self.waits, self._over = False, True
-        self._go_on()
+        self.is_waiting, self._elapsed = False, True
+        self._on_resume()
 
 
 def hit(name: str) -> str | None:
@@ -313,30 +315,30 @@ def hit(name: str) -> str | None:
 
     Do not use this on the event loop. Returns the text of a ``return``, or None.
     """
-    outcome = evaluate(name)
-    if outcome.delay:
-        time.sleep(outcome.delay)
-    return outcome.value
+    effect = evaluate(name)
+    if effect.delay:
+        time.sleep(effect.delay)
+    return effect.value
 
 
-def _run(name: str, term: FailTerm) -> Effect:
+def _execute_term(name: str, term: FailpointTerm) -> FailpointEffect:
     """Execute a term, and return what the caller must do."""
     if term.action == "panic":
         _panic(name, term.value)
     if term.action == "sleep":
-        return Effect(_sleep_seconds(term), None)
+        return FailpointEffect(_parse_sleep_seconds(term), None)
     # The caller decides what the text means. Usually it is an error message.
     if term.action == "return":
-        return Effect(0.0, term.value or "")
+        return FailpointEffect(0.0, term.value or "")
     if term.action == "print":
         sys.stdout.write(f"failpoint print: {name}\n")
         sys.stdout.flush()
-    return NOTHING
+    return NO_EFFECT
 
 
 def _panic(name: str, value: str | None) -> NoReturn:
     """Exit like a Go program after an uncaught panic: with a message on stderr and exit code 2."""
-    with answering:
+    with http_response_lock:
         # Omit the frames of this module.
         stack = "".join(traceback.format_stack(limit=32)[:-3])
         text = f"panic: failpoint panic: {value or '{}'}\n\nfailpoint {name} reached:\n{stack}"
@@ -346,14 +348,14 @@ def _panic(name: str, value: str | None) -> NoReturn:
             os._exit(2)
 
 
-def start(environment: Mapping[str, str]) -> list[str]:
+def init_from_gofail_env(environment: Mapping[str, str]) -> list[str]:
     """Enable the failpoints in GOFAIL_FAILPOINTS, and start the listener in GOFAIL_HTTP.
 
     Returns the names of unknown failpoints. Raises ValueError if one of the variables is invalid,
     and OSError if the listener cannot be started.
     """
-    wanted = parse_many(environment.get("GOFAIL_FAILPOINTS", ""))
-    for name, text in wanted.items():
+    requested = parse_failpoint_list(environment.get("GOFAIL_FAILPOINTS", ""))
+    for name, text in requested.items():
         # Other versions of etcd have failpoints that Kvorum does not. The caller logs a warning.
         if name in NAMES:
             enable(name, text)
@@ -361,5 +363,5 @@ def start(environment: Mapping[str, str]) -> list[str]:
     if address:
         from kvorum.common import failpoint_http  # only tests need this import
 
-        failpoint_http.serve(address)
-    return sorted(wanted.keys() - NAMES)
+        failpoint_http.start_failpoint_server(address)
+    return sorted(requested.keys() - NAMES)

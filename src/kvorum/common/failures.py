@@ -7,46 +7,48 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.common.errors import Report
+from kvorum.common.errors import ErrorReporter
 from kvorum.common.instruments import Counter
 from kvorum.common.log import get_logger
 
-MAX_SHOWN: Final = 200
+MAX_LOGGED_CHARS: Final = 200
 """How many characters of a path or an error are logged, because clients can choose them."""
 
 lg = get_logger()
 
 
-def log_failure(served: str, error: BaseException) -> None:
-    """A `Report` that writes a line to the log."""
+def log_request_error(operation: str, error: BaseException) -> None:
+    """A `ErrorReporter` that writes a line to the log."""
     lg.error(
         "failed to serve a client",
-        served=served[:MAX_SHOWN],
-        error=brief(error),
-        raised_at=_place(error),
+        served=operation[:MAX_LOGGED_CHARS],
+        error=format_truncated_error(error),
+        raised_at=_get_raise_location(error),
     )
 
 
-def brief(error: BaseException) -> str:
+def format_truncated_error(error: BaseException) -> str:
     """Return the ``repr`` of an exception.
 
     Long arguments, such as keys of a megabyte, are truncated first.
     """
-    arguments = (one[:MAX_SHOWN] if isinstance(one, str | bytes) else one for one in error.args)
-    return f"{type(error).__name__}({', '.join(map(repr, arguments))})"[:MAX_SHOWN]
+    arguments = (
+        arg[:MAX_LOGGED_CHARS] if isinstance(arg, str | bytes) else arg for arg in error.args
+    )
+    return f"{type(error).__name__}({', '.join(map(repr, arguments))})"[:MAX_LOGGED_CHARS]
 
 
-def counted(total: Counter) -> Report:
-    """Create a `Report` that also increments the counter ``total``."""
+def make_counting_error_reporter(counter: Counter) -> ErrorReporter:
+    """Create a `ErrorReporter` that also increments the counter ``counter``."""
 
-    def report(served: str, error: BaseException) -> None:
-        total.value += 1
-        log_failure(served, error)
+    def report_error(operation: str, error: BaseException) -> None:
+        counter.value += 1
+        log_request_error(operation, error)
 
-    return report
+    return report_error
 
 
-def _place(error: BaseException) -> str:
+def _get_raise_location(error: BaseException) -> str:
     """Return the file and line where the exception was raised."""
     frame = error.__traceback__
     if frame is None:

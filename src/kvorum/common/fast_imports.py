@@ -2,7 +2,7 @@
 
 BTrees creates 21 families of trees, each also in Python, and registers them with zope.interface.
 This took a fifth of a start, although Kvorum only needs three types that are written in C.
-`import_trees` imports only these, and replaces the surrounding packages with empty ones. This is
+`preload_btrees` imports only these, and replaces the surrounding packages with empty ones. This is
 only done in Kvorum's own processes, where no other code needs the rest.
 
 ``python -m kvorum.common.fast_imports MODULE ARGUMENTS`` does this, and then runs the module. The
@@ -28,7 +28,7 @@ values, which are set here because the package's own code does not run."""
 
 
 @contextmanager
-def without_collector() -> Iterator[None]:
+def pause_gc_then_freeze() -> Iterator[None]:
     """Disable the garbage collector during imports, and exclude the imported objects from later
     collections, because nearly all of them stay."""
     gc.disable()
@@ -39,7 +39,7 @@ def without_collector() -> Iterator[None]:
         gc.enable()
 
 
-def import_trees() -> None:
+def preload_btrees() -> None:
     """Prepare the import of ``BTrees.OOBTree`` and ``BTrees.LOBTree``.
 
     Does nothing if BTrees is already imported, or if the package differs from what is expected. In
@@ -48,15 +48,15 @@ def import_trees() -> None:
     if not sys.modules.keys().isdisjoint(_PACKAGES):
         return
     try:
-        _import_bare()
+        _import_btrees_extensions()
     except (ImportError, AttributeError):
         for name in [name for name in sys.modules if name.partition(".")[0] in _PACKAGES]:
             del sys.modules[name]
 
 
-def _import_bare() -> None:
+def _import_btrees_extensions() -> None:
     for name in _PACKAGES:
-        _add_bare(name)
+        _register_stub_package(name)
     # The C modules import this class, although only ZODB needs it.
     interfaces: Any = ModuleType("BTrees.Interfaces")
     interfaces.BTreesConflictError = ValueError
@@ -69,7 +69,7 @@ def _import_bare() -> None:
         sys.modules[f"BTrees.{family}BTree"] = module
 
 
-def _add_bare(name: str) -> None:
+def _register_stub_package(name: str) -> None:
     """Make the modules of a package importable without running the package's own code."""
     spec = find_spec(name)
     if spec is None or spec.submodule_search_locations is None:
@@ -82,5 +82,5 @@ def _add_bare(name: str) -> None:
 if __name__ == "__main__":
     from runpy import run_module
 
-    import_trees()
+    preload_btrees()
     run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)

@@ -7,12 +7,12 @@ from typing import Final, Protocol
 from weakref import WeakSet
 
 
-class HasDescriptor(Protocol):
+class HasFileno(Protocol):
     def fileno(self) -> int: ...
 
 
-PRIVATE: Final[WeakSet[HasDescriptor]] = WeakSet()
+CLOSE_ON_FORK: Final[WeakSet[HasFileno]] = WeakSet()
 """A member's connections to other processes."""
-NO_FORK: Final = threading.RLock()
+FORK_LOCK: Final = threading.RLock()
 """While a thread holds this lock, other threads wait before they fork. Hold it between opening a
 descriptor and recording it."""

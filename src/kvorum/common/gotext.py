@@ -15,7 +15,7 @@ ESCAPES: Final = {
     "\t": "\\t",
     "\v": "\\v",
 }
-_UNITS: Final = ("B", "kB", "MB", "GB", "TB", "PB", "EB")
+_SIZE_UNITS: Final = ("B", "kB", "MB", "GB", "TB", "PB", "EB")
 
 
 def quote(text: str) -> str:
@@ -25,10 +25,10 @@ def quote(text: str) -> str:
     """
     if text.isprintable() and '"' not in text and "\\" not in text:
         return f'"{text}"'
-    return f'"{"".join(map(_escape, text))}"'
+    return f'"{"".join(map(_escape_char, text))}"'
 
 
-def _escape(char: str) -> str:
+def _escape_char(char: str) -> str:
     if char in ESCAPES:
         return ESCAPES[char]
     if char.isprintable():
@@ -40,14 +40,14 @@ def _escape(char: str) -> str:
     return f"\\u{code:04x}" if code < 0x10000 else f"\\U{code:08x}"
 
 
-def size_text(size: int) -> str:
+def format_byte_size(size: int) -> str:
     """Format a number of bytes with a readable unit: 999 B, 2.1 GB, 25 kB."""
     if size < 10:
         return f"{size} B"
     value, unit = float(size), 0
-    while value >= 1000 and unit < len(_UNITS) - 1:
+    while value >= 1000 and unit < len(_SIZE_UNITS) - 1:
         value /= 1000
         unit += 1
     # Go's library (go-humanize) rounds twice: 13,460 bytes become 13.5 kB, and then 14 kB.
     value = int(value * 10 + 0.5) / 10
-    return f"{value:.1f} {_UNITS[unit]}" if value < 10 else f"{value:.0f} {_UNITS[unit]}"
+    return f"{value:.1f} {_SIZE_UNITS[unit]}" if value < 10 else f"{value:.0f} {_SIZE_UNITS[unit]}"

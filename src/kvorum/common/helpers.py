@@ -6,7 +6,7 @@ how long it waits for them:
 
 - A helper can take as long as it needs while it makes progress, which means that it uses the CPU or
   waits for the disk.
-- A helper that has done neither for `PATIENCE` seconds, while the member was waiting for it, is
+- A helper that has done neither for `STALL_TIMEOUT_SECONDS` seconds, while the member was waiting for it, is
   killed. This is logged, and the caller gets an `OSError`, as if the helper had crashed.
 - Time during which the member itself was not running does not count, because a suspended virtual
   machine, or a signal to the whole process group, stops both.
@@ -23,18 +23,18 @@ from contextlib import suppress
 from io import BufferedReader, RawIOBase
 from typing import IO, Any, Final, NamedTuple
 
-from kvorum.common.forks import NO_FORK, PRIVATE
+from kvorum.common.forks import CLOSE_ON_FORK, FORK_LOCK
 from kvorum.common.log import get_logger
-from kvorum.common.process import stat_fields
+from kvorum.common.process import read_proc_stat
 
-PATIENCE: Final = 10.0
+STALL_TIMEOUT_SECONDS: Final = 10.0
 """How long a helper can make no progress before it counts as hanging, in seconds."""
-NETWORK_PATIENCE: Final = 300.0
+NETWORK_STALL_TIMEOUT_SECONDS: Final = 300.0
 """The same for a helper that waits for servers on the network, whose timeouts are shorter than
 this."""
-LOOK: Final = 0.5
+POLL_INTERVAL_SECONDS: Final = 0.5
 """The time between two checks of a helper that somebody is waiting for, in seconds."""
-_REAP: Final = 5.0
+_REAP_TIMEOUT_SECONDS: Final = 5.0
 """How long to wait for a killed process to exit, in seconds.
 
 If it hangs in the kernel, it exits later.
@@ -43,11 +43,11 @@ If it hangs in the kernel, it exits later.
 lg = get_logger()
 
 
-class HelperHangs(TimeoutError):
+class WorkerStalledError(TimeoutError):
     """Raised when a helper has made no progress and was killed."""
 
 
-class Finished(NamedTuple):
+class WorkerResult(NamedTuple):
     """The result of a helper.
 
     ``reason`` is the last line that it wrote to standard error. If there was a traceback, this is
@@ -59,75 +59,79 @@ class Finished(NamedTuple):
     reason: str
 
 
-def run(
+def run_worker_process(
     module: str,
     *arguments: str,
-    stopping: Callable[[], bool] = lambda: False,
-    patience: float = PATIENCE,
-) -> Finished:
+    should_stop: Callable[[], bool] = lambda: False,
+    stall_timeout: float = STALL_TIMEOUT_SECONDS,
+) -> WorkerResult:
     """Run a module in a new interpreter, and wait until it exits.
 
-    It is killed soon after ``stopping`` returns true. Raises HelperHangs if it made no progress for
-    ``patience`` seconds, and OSError if it cannot be started.
+    It is killed soon after ``should_stop`` returns true. Raises HelperHangs if it made no progress for
+    ``stall_timeout`` seconds, and OSError if it cannot be started.
     """
-    process = start(
+    process = start_worker_process(
         module,
         *arguments,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
     )
-    watch = _Watch(process, module, patience)
+    watchdog = _ProcessWatchdog(process, module, stall_timeout)
     while True:
         try:
-            output, error = process.communicate(timeout=LOOK)
+            output, stderr = process.communicate(timeout=POLL_INTERVAL_SECONDS)
         except subprocess.TimeoutExpired:
-            if stopping():
+            if should_stop():
                 process.kill()
             else:
-                watch.look()
+                watchdog.check_progress()
         else:
-            reason = error.decode(errors="replace").strip().rpartition("\n")[2]
-            return Finished(process.returncode, output, reason)
+            reason = stderr.decode(errors="replace").strip().rpartition("\n")[2]
+            return WorkerResult(process.returncode, output, reason)
 
 
-class Helper:
+class WorkerProcess:
     """A helper that receives requests and sends responses over pipes.
 
     Reading from ``output`` and calling `write` wait as long as the helper makes progress, and raise
-    `HelperHangs` if it does not. Only one thread at a time can do this, or close the helper.
+    `WorkerStalledError` if it does not. Only one thread at a time can do this, or close the helper.
     """
 
-    def __init__(self, module: str, *arguments: str, buffer: int = 1 << 16, pipe: int = -1) -> None:
+    def __init__(
+        self, module: str, *arguments: str, buffer_size: int = 1 << 16, pipe_size: int = -1
+    ) -> None:
         """Start the helper. Raises OSError if this fails.
 
-        ``buffer`` is the number of bytes to read at a time. ``pipe`` is the number of bytes that
+        ``buffer_size`` is the number of bytes to read at a time. ``pipe_size`` is the number of bytes that
         the helper can write before they are read.
         """
-        self._process = process = start(
+        self._process = process = start_worker_process(
             module,
             *arguments,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
             bufsize=0,
-            pipesize=pipe,
+            pipesize=pipe_size,
         )
         self.pid = process.pid
-        self._watch = _Watch(process, module, PATIENCE)
+        self._watchdog = _ProcessWatchdog(process, module, STALL_TIMEOUT_SECONDS)
         assert process.stdin is not None
         assert process.stdout is not None
         self._input = process.stdin
         os.set_blocking(self._input.fileno(), False)
-        self.output = BufferedReader(_PatientPipe(process.stdout, self._watch), buffer)
+        self.output = BufferedReader(
+            _WatchdogPipeReader(process.stdout, self._watchdog), buffer_size
+        )
 
     def write(self, data: bytes) -> None:
         """Send all of ``data``. Raises OSError, for example if the helper has exited."""
-        rest = memoryview(data)
-        while rest:
-            self._watch.wait(self._input, select.POLLOUT)
+        remaining = memoryview(data)
+        while remaining:
+            self._watchdog.wait_for_pipe(self._input, select.POLLOUT)
             # A pipe may accept only part of the data.
-            rest = rest[os.write(self._input.fileno(), rest) :]
+            remaining = remaining[os.write(self._input.fileno(), remaining) :]
 
     def kill(self) -> None:
         """Kill the process. Any thread can do this.
@@ -142,13 +146,13 @@ class Helper:
         for pipe in (self._process.stdin, self._process.stdout):
             assert pipe is not None
             pipe.close()
-        reap(self._process)
+        reap_process(self._process)
 
 
-def start(module: str, *arguments: str, **options: Any) -> subprocess.Popen[bytes]:
+def start_worker_process(module: str, *arguments: str, **options: Any) -> subprocess.Popen[bytes]:
     """Start a module in a new interpreter, like ``python -m``. Raises OSError."""
     # `Popen` waits until a pipe is closed, which a child that is forked meanwhile would keep open.
-    with NO_FORK:
+    with FORK_LOCK:
         process = subprocess.Popen(
             [sys.executable, "-m", "kvorum.common.fast_imports", module, *arguments],
             # A new session keeps a Ctrl-C in the terminal from reaching it. The sidecar's helpers
@@ -156,58 +160,58 @@ def start(module: str, *arguments: str, **options: Any) -> subprocess.Popen[byte
             **({"process_group": 0} if os.nice(0) > 0 else {"start_new_session": True}),
             **options,
         )
-        PRIVATE.update(filter(None, (process.stdin, process.stdout, process.stderr)))
+        CLOSE_ON_FORK.update(filter(None, (process.stdin, process.stdout, process.stderr)))
     return process
 
 
-def reap(process: subprocess.Popen[bytes]) -> None:
+def reap_process(process: subprocess.Popen[bytes]) -> None:
     """Wait for a killed process to exit, unless it hangs in the kernel."""
     with suppress(subprocess.TimeoutExpired):
-        process.wait(_REAP)
+        process.wait(_REAP_TIMEOUT_SECONDS)
 
 
-class _Watch:
+class _ProcessWatchdog:
     """Detects whether a process hangs."""
 
-    def __init__(self, process: subprocess.Popen[bytes], module: str, patience: float) -> None:
+    def __init__(self, process: subprocess.Popen[bytes], module: str, stall_timeout: float) -> None:
         self._process = process
         self._module = module
-        self._patience = patience
-        self._last: object = None
-        self._in_vain = 0  # the number of consecutive checks without progress
+        self._stall_timeout = stall_timeout
+        self._last_activity: object = None
+        self._idle_checks = 0  # the number of consecutive checks without progress
 
-    def wait(self, pipe: IO[bytes], event: int) -> None:
+    def wait_for_pipe(self, pipe: IO[bytes], event: int) -> None:
         """Wait until a pipe is readable or writable. Raises HelperHangs."""
-        ready = select.poll()
-        ready.register(pipe, event)
-        while not ready.poll(LOOK * 1000):
-            self.look()
+        poller = select.poll()
+        poller.register(pipe, event)
+        while not poller.poll(POLL_INTERVAL_SECONDS * 1000):
+            self.check_progress()
 
-    def look(self) -> None:
-        """Check the process. Call this after each `LOOK` seconds of waiting. Raises HelperHangs."""
-        seen = _work_done(self._process.pid)
+    def check_progress(self) -> None:
+        """Check the process. Call this after each `POLL_INTERVAL_SECONDS` seconds of waiting. Raises HelperHangs."""
+        activity = _read_process_activity(self._process.pid)
         # Count the checks and not the time between them, during which this process may have been
         # suspended.
-        self._in_vain = self._in_vain + 1 if seen == self._last else 0
-        self._last = seen
-        if self._in_vain * LOOK < self._patience:
+        self._idle_checks = self._idle_checks + 1 if activity == self._last_activity else 0
+        self._last_activity = activity
+        if self._idle_checks * POLL_INTERVAL_SECONDS < self._stall_timeout:
             return
-        pid, seconds = self._process.pid, self._patience
+        pid, seconds = self._process.pid, self._stall_timeout
         lg.warn(
             "killed a process that made no progress", module=self._module, pid=pid, seconds=seconds
         )
         self._process.kill()
-        reap(self._process)
-        raise HelperHangs(f"{self._module} has made no progress for {seconds:g} s")
+        reap_process(self._process)
+        raise WorkerStalledError(f"{self._module} has made no progress for {seconds:g} s")
 
 
-def _work_done(pid: int) -> object:
+def _read_process_activity(pid: int) -> object:
     """Return a value that shows what a process has done so far.
 
     It stays the same only if the process did nothing in the meantime, except wait for something
     other than the disk.
     """
-    fields = stat_fields(pid)
+    fields = read_proc_stat(pid)
     # If Linux provides no information, assume that there was progress. The same applies if the
     # process is running or waiting for a CPU (R), or waiting for the disk (D).
     if not fields or fields[0] in "RD":
@@ -215,16 +219,16 @@ def _work_done(pid: int) -> object:
     return fields[7], fields[9], fields[11], fields[12]  # page faults and CPU time
 
 
-class _PatientPipe(RawIOBase):
+class _WatchdogPipeReader(RawIOBase):
     """This process's end of a pipe from a helper."""
 
-    def __init__(self, pipe: IO[bytes], watch: _Watch) -> None:
+    def __init__(self, pipe: IO[bytes], watchdog: _ProcessWatchdog) -> None:
         self._pipe = pipe
-        self._watch = watch
+        self._watchdog = watchdog
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: Any) -> int:
-        self._watch.wait(self._pipe, select.POLLIN)
+        self._watchdog.wait_for_pipe(self._pipe, select.POLLIN)
         return os.readv(self._pipe.fileno(), [buffer])

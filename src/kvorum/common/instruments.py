@@ -18,7 +18,7 @@ Some label values come from clients (such as their API version), and clients mus
 fill the memory. Every gRPC method with every status code needs half of this.
 """
 
-OVERFLOW: Final = "other"
+OVERFLOW_LABEL: Final = "other"
 """The label value of the child that all label sets beyond the limit share."""
 
 
@@ -29,14 +29,14 @@ Samples = dict[tuple[str, ...], float]
 class Counter:
     """A value that only increases, using ``counter.value += 1``.
 
-    With `follow`, a scrape reads the value from a function instead.
+    With `set_function`, a scrape reads the value from a function instead.
     """
 
     def __init__(self) -> None:
         self.value = 0.0
         self.source: Callable[[], float] | None = None
 
-    def follow(self, source: Callable[[], float]) -> None:
+    def set_function(self, source: Callable[[], float]) -> None:
         """Call `source` for the value at each scrape, instead of using ``value``."""
         self.source = source
 
@@ -46,7 +46,7 @@ class Counter:
 
 
 class Gauge(Counter):
-    """A value that can increase and decrease: ``gauge.value = n``. It also supports `follow`."""
+    """A value that can increase and decrease: ``gauge.value = n``. It also supports `set_function`."""
 
 
 class Histogram:
@@ -61,22 +61,22 @@ class Histogram:
         self.bounds = tuple(bounds)
         self.counts = [0] * (len(bounds) + 1)
         self.sum = 0.0
-        self._find(0.0)
+        self._select_bucket(0.0)
 
     def observe(self, value: float, n: int = 1) -> None:
         """Count `n` observations of the same value, for example for the requests in a batch."""
         # Most requests take about as long as the previous one, so try the last bucket first.
         if not self._low < value <= self._high:
-            self._find(value)
-        self.counts[self._at] += n
+            self._select_bucket(value)
+        self.counts[self._bucket_index] += n
         self.sum += value * n
 
-    def _find(self, value: float) -> None:
+    def _select_bucket(self, value: float) -> None:
         """Save the bucket of ``value``, which contains values above ``_low``, up to ``_high``."""
         bounds = self.bounds
-        self._at = at = bisect_left(bounds, value)
-        self._low = bounds[at - 1] if at > 0 else -inf
-        self._high = bounds[at] if at < len(bounds) else inf
+        self._bucket_index = index = bisect_left(bounds, value)
+        self._low = bounds[index - 1] if index > 0 else -inf
+        self._high = bounds[index] if index < len(bounds) else inf
 
     @property
     def count(self) -> int:
@@ -84,7 +84,7 @@ class Histogram:
         return sum(self.counts)
 
 
-def exponential(start: float, factor: float, count: int) -> tuple[float, ...]:
+def exponential_buckets(start: float, factor: float, count: int) -> tuple[float, ...]:
     """Return `count` bounds, each of which is `factor` times the previous one."""
     # Multiply step by step, like Prometheus' Go library. Otherwise, the last digits, which appear
     # in /metrics, would differ.
@@ -114,18 +114,23 @@ DEFAULT_BOUNDS: Final[tuple[float, ...]] = (
 ChildT = TypeVar("ChildT", Counter, Gauge, Histogram)
 
 
-class Family(Generic[ChildT]):
+class MetricFamily(Generic[ChildT]):
     """All metrics with the same name: one child per set of label values, or a single one without
     labels."""
 
     def __init__(
-        self, kind: str, name: str, help: str, labels: tuple[str, ...], make: Callable[[], ChildT]
+        self,
+        kind: str,
+        name: str,
+        help: str,
+        labels: tuple[str, ...],
+        child_factory: Callable[[], ChildT],
     ) -> None:
         self.kind = kind
         self.name = name
         self.help = help
         self.labels = labels
-        self._make: Callable[[], ChildT] = make
+        self._child_factory: Callable[[], ChildT] = child_factory
         self._children: dict[tuple[str, ...], ChildT] = {}
         self.generation = 0
         """Incremented when a child is added or removed.
@@ -135,7 +140,7 @@ class Family(Generic[ChildT]):
         self.source: Callable[[], Mapping[tuple[str, ...], float]] | None = None
         # A metric without labels is included from the start, with the value 0.
         if not labels:
-            self._children[()] = make()
+            self._children[()] = child_factory()
 
     def with_labels(self, *values: str) -> ChildT:
         """Return the child with these label values, creating it if necessary.
@@ -144,22 +149,22 @@ class Family(Generic[ChildT]):
         """
         child = self._children.get(values)
         if child is None:
-            child = self._add(values)
+            child = self._add_child(values)
         return child
 
-    def _add(self, values: tuple[str, ...]) -> ChildT:
+    def _add_child(self, values: tuple[str, ...]) -> ChildT:
         assert len(values) == len(self.labels), f"{self.name} has labels {self.labels}: {values}"
         if len(self._children) >= MAX_CHILDREN:
-            values = (OVERFLOW,) * len(self.labels)
+            values = (OVERFLOW_LABEL,) * len(self.labels)
         self.generation += 1
-        return self._children.setdefault(values, self._make())
+        return self._children.setdefault(values, self._child_factory())
 
     def remove(self, *values: str) -> None:
         """Remove the child with these label values, so that it is no longer included."""
         self._children.pop(values, None)
         self.generation += 1
 
-    def follow(self, source: Callable[[], Mapping[tuple[str, ...], float]]) -> None:
+    def set_function(self, source: Callable[[], Mapping[tuple[str, ...], float]]) -> None:
         """Take the children from `source`, which returns a mapping of label values to values.
 
         It is called at each scrape.
@@ -170,10 +175,10 @@ class Family(Generic[ChildT]):
         """Call the source, if there is one. A scrape does this before it reads the children."""
         if self.source is None:
             return
-        wanted = self.source()
-        for gone in self._children.keys() - wanted.keys():
-            self.remove(*gone)
-        for values, value in wanted.items():
+        samples = self.source()
+        for stale in self._children.keys() - samples.keys():
+            self.remove(*stale)
+        for values, value in samples.items():
             child = self.with_labels(*values)
             assert isinstance(child, Counter), f"{self.name} holds no plain values"
             child.value = value
@@ -184,41 +189,47 @@ class Family(Generic[ChildT]):
         return list(self._children.items())
 
 
-class Registry:
+class MetricRegistry:
     """The families of one member, in the order in which they are declared. Names must be unique."""
 
     def __init__(self) -> None:
-        self._families: dict[str, Family[Any]] = {}
+        self._families: dict[str, MetricFamily[Any]] = {}
 
-    def __iter__(self) -> Iterator[Family[Any]]:
+    def __iter__(self) -> Iterator[MetricFamily[Any]]:
         return iter(self._families.values())
 
-    def _declare(self, family: Family[ChildT]) -> Family[ChildT]:
+    def _register(self, family: MetricFamily[ChildT]) -> MetricFamily[ChildT]:
         assert family.name not in self._families, f"{family.name} is declared twice"
         self._families[family.name] = family
         return family
 
-    def counters(self, name: str, help: str, *labels: str) -> Family[Counter]:
-        return self._declare(Family("counter", name, help, labels, Counter))
+    def counter_family(self, name: str, help: str, *labels: str) -> MetricFamily[Counter]:
+        return self._register(MetricFamily("counter", name, help, labels, Counter))
 
     def counter(self, name: str, help: str) -> Counter:
-        return self.counters(name, help).with_labels()
+        return self.counter_family(name, help).with_labels()
 
-    def gauges(self, name: str, help: str, *labels: str) -> Family[Gauge]:
-        return self._declare(Family("gauge", name, help, labels, Gauge))
+    def gauge_family(self, name: str, help: str, *labels: str) -> MetricFamily[Gauge]:
+        return self._register(MetricFamily("gauge", name, help, labels, Gauge))
 
     def gauge(self, name: str, help: str) -> Gauge:
-        return self.gauges(name, help).with_labels()
+        return self.gauge_family(name, help).with_labels()
 
-    def sampled(self, kind: str, name: str, help: str, source: Callable[[], float]) -> None:
+    def register_callback_metric(
+        self, kind: str, name: str, help: str, source: Callable[[], float]
+    ) -> None:
         """Declare a counter or gauge without labels, whose value comes from `source` at each
         scrape."""
-        self._declare(Family(kind, name, help, (), Counter)).with_labels().follow(source)
+        self._register(MetricFamily(kind, name, help, (), Counter)).with_labels().set_function(
+            source
+        )
 
-    def histograms(
+    def histogram_family(
         self, name: str, help: str, bounds: Sequence[float], *labels: str
-    ) -> Family[Histogram]:
-        return self._declare(Family("histogram", name, help, labels, lambda: Histogram(bounds)))
+    ) -> MetricFamily[Histogram]:
+        return self._register(
+            MetricFamily("histogram", name, help, labels, lambda: Histogram(bounds))
+        )
 
     def histogram(self, name: str, help: str, bounds: Sequence[float]) -> Histogram:
-        return self.histograms(name, help, bounds).with_labels()
+        return self.histogram_family(name, help, bounds).with_labels()

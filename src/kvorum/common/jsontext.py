@@ -11,7 +11,7 @@ _GO_ESCAPES: Final = str.maketrans(
 )
 
 
-def go_json(value: object) -> str:
+def encode_go_json(value: object) -> str:
     """Return compact JSON with exactly the same bytes as from Go's encoder.
 
     This is required because etcd and Kvorum members must store identical data. It supports strings,
@@ -32,13 +32,13 @@ def parse_json(text: bytes | str) -> Any:
         raise ValueError("the JSON is nested too deeply") from error
 
 
-def texts(value: object) -> tuple[str, ...]:
+def parse_string_list(value: object) -> tuple[str, ...]:
     """Return a list of strings from parsed JSON. null means an empty list.
 
     Raises ValueError for anything else.
     """
     if value is None:
         return ()
-    if not isinstance(value, list) or not all(isinstance(one, str) for one in value):
+    if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
         raise ValueError(f"expected a list of strings, got {str(value)[:200]}")
     return tuple(value)

@@ -11,7 +11,7 @@ KeyRange = tuple[bytes, bytes]
 ALL_KEYS: Final = (b"\0", b"\0")
 
 
-class KeyRanges:
+class KeyRangeSet:
     """A set of keys, stored as sorted, disjoint ranges.
 
     If the end of a range is None, it has no upper limit. Lookups take logarithmic time, however the
@@ -21,7 +21,7 @@ class KeyRanges:
     def __init__(self) -> None:
         self._starts: list[bytes] = []
         self._ends: list[bytes] = []
-        self._open: bytes | None = None
+        self._unbounded_start: bytes | None = None
         """The first key of the range without an upper limit, or None if there is no such range."""
 
     def add(self, start: bytes, end: bytes | None) -> None:
@@ -30,8 +30,8 @@ class KeyRanges:
         If the end is not after the start, there are none.
         """
         if end is None:
-            if self._open is None or start < self._open:
-                self._open = start
+            if self._unbounded_start is None or start < self._unbounded_start:
+                self._unbounded_start = start
             return
         if start >= end:
             return
@@ -45,19 +45,19 @@ class KeyRanges:
         self._starts[low:high] = [start]
         self._ends[low:high] = [end]
 
-    def update(self, other: KeyRanges) -> None:
+    def update(self, other: KeyRangeSet) -> None:
         """Add all keys of another set."""
         for start, end in zip(other._starts, other._ends, strict=True):
             self.add(start, end)
-        if other._open is not None:
-            self.add(other._open, None)
+        if other._unbounded_start is not None:
+            self.add(other._unbounded_start, None)
 
     def __contains__(self, key: bytes) -> bool:
         # Only the last range that starts at or before the key can contain it.
-        place = bisect_right(self._starts, key)
-        if place > 0 and key < self._ends[place - 1]:
+        index = bisect_right(self._starts, key)
+        if index > 0 and key < self._ends[index - 1]:
             return True
-        return self._open is not None and key >= self._open
+        return self._unbounded_start is not None and key >= self._unbounded_start
 
     def covers(self, start: bytes, end: bytes | None) -> bool:
         """Whether the set contains all keys from ``start`` up to, but not including, ``end``.
@@ -65,24 +65,24 @@ class KeyRanges:
         If this range is empty, the set must contain ``start``.
         """
         # Ranges never touch each other, so a single one must extend from start to end.
-        place = bisect_right(self._starts, start)
-        reach = self._ends[place - 1] if place > 0 else b""
-        if start >= reach:
-            return self._open is not None and start >= self._open
-        if end is not None and end <= reach:
+        index = bisect_right(self._starts, start)
+        covered_end = self._ends[index - 1] if index > 0 else b""
+        if start >= covered_end:
+            return self._unbounded_start is not None and start >= self._unbounded_start
+        if end is not None and end <= covered_end:
             return True
-        return self._open is not None and self._open <= reach
+        return self._unbounded_start is not None and self._unbounded_start <= covered_end
 
 
-def end_of(prefix: bytes) -> bytes:
+def get_prefix_range_end(prefix: bytes) -> bytes:
     """Return the end of the range of all keys with ``prefix``, in the form used by requests.
 
     If there are no keys after them, this is one zero byte.
     """
-    kept = prefix.rstrip(b"\xff")
-    return kept[:-1] + bytes((kept[-1] + 1,)) if kept else b"\0"
+    stripped = prefix.rstrip(b"\xff")
+    return stripped[:-1] + bytes((stripped[-1] + 1,)) if stripped else b"\0"
 
 
-def below(prefix: bytes) -> KeyRange:
+def prefix_range(prefix: bytes) -> KeyRange:
     """Return the range of all keys that start with ``prefix``."""
-    return prefix or b"\0", end_of(prefix)
+    return prefix or b"\0", get_prefix_range_end(prefix)

@@ -5,7 +5,7 @@ read it.
 
 Fields are keyword arguments. A single underscore becomes a hyphen (``member_id`` becomes
 ``member-id``, as in etcd), and a double underscore becomes a single one. Durations are passed as
-`timedelta` or using `took`. As in etcd's logger, if a message occurs more than 100 times in a
+`timedelta` or using `to_duration`. As in etcd's logger, if a message occurs more than 100 times in a
 second, only every hundredth further occurrence is written.
 """
 
@@ -25,9 +25,9 @@ from kvorum.common import durations
 from kvorum.common.logsink import (
     FileSink,
     JournalSink,
+    LogRotationConfig,
+    LogSink,
     RotatingFileSink,
-    Rotation,
-    Sink,
     StreamSink,
 )
 
@@ -57,7 +57,7 @@ SAMPLE_FIRST: Final = 100
 SAMPLE_THEREAFTER: Final = 100
 """Of all further lines, one out of this many is written."""
 MAX_STACK_FRAMES: Final = 64
-MAX_TEXT: Final = 4096
+MAX_TEXT_LENGTH: Final = 4096
 """How many characters of a message or field are written.
 
 Names chosen by clients can have several megabytes, and each failed login logs one.
@@ -65,26 +65,26 @@ Names chosen by clients can have several megabytes, and each failed login logs o
 _Settings = tuple[str, str, tuple[str, ...], str | None]
 
 
-class Log:
+class LogCore:
     """The part that all loggers of a process share: level, format and sinks.
 
     All of these can be changed at any time. ``settings`` contains the current arguments of
-    `configure`, or None if the sinks were set in another way. ``is_taken`` means that the sinks
+    `configure_logging`, or None if the sinks were set in another way. ``is_redirected`` means that the sinks
     belong to a program that embeds the member.
     """
 
     def __init__(self) -> None:
         self.settings: _Settings | None = ("info", "json", ("default",), None)
-        self.is_taken = False
+        self.is_redirected = False
         self.level: int = INFO
         self.format = "json"
         # Standard error, until the settings are known.
-        self.sinks: list[Sink] = [StreamSink(2)]
+        self.sinks: list[LogSink] = [StreamSink(2)]
         self._lock = threading.RLock()
         self._sample_second = 0
-        self._seen: dict[tuple[int, str], int] = {}
+        self._message_counts: dict[tuple[int, str], int] = {}
         self._stamp_second = -1
-        self._stamp_head = ""
+        self._stamp_prefix = ""
         self._stamp_zone = ""
 
     @property
@@ -92,11 +92,11 @@ class Log:
         """The number of lines lost because a sink failed."""
         return sum(sink.dropped for sink in self.sinks)
 
-    def after_fork(self) -> None:
+    def reset_lock_after_fork(self) -> None:
         """Replace the lock, because the thread that held it does not exist in a forked child."""
         self._lock = threading.RLock()
 
-    def replace(self, sinks: list[Sink]) -> None:
+    def replace_sinks(self, sinks: list[LogSink]) -> None:
         """Use these sinks from now on, and close the current ones."""
         with self._lock:
             old, self.sinks = self.sinks, sinks
@@ -111,45 +111,45 @@ class Log:
 
         The caller must already have checked the level.
         """
-        msg = shortened(msg)
+        msg = truncate_text(msg)
         with self._lock:
             now = time.time_ns()
             # The last line before the process exits is always written.
-            if level < PANIC and self._is_surplus(level, msg, now // 1_000_000_000):
+            if level < PANIC and self._is_sampled_out(level, msg, now // 1_000_000_000):
                 return
             name = _LEVEL_NAMES[level]
-            stamp = self._timestamp(now)
-            encode = encode_console if self.format == "console" else encode_json
-            line = encode(name, stamp, caller, msg, fields)
+            timestamp = self._format_timestamp(now)
+            encode = encode_console_line if self.format == "console" else encode_json_line
+            line = encode(name, timestamp, caller, msg, fields)
             # Write to the sinks while holding the lock, so that lines from different threads are in
             # the order of their times.
             for sink in self.sinks:
                 sink.write(line, name)
 
-    def _is_surplus(self, level: int, msg: str, second: int) -> bool:
+    def _is_sampled_out(self, level: int, msg: str, second: int) -> bool:
         """Whether to omit a line because its message has occurred too often in this second."""
         if second != self._sample_second:
             self._sample_second = second
             # The dict contains at most the messages of one second.
-            self._seen.clear()
-        count = self._seen.get((level, msg), 0) + 1
-        self._seen[level, msg] = count
+            self._message_counts.clear()
+        count = self._message_counts.get((level, msg), 0) + 1
+        self._message_counts[level, msg] = count
         return count > SAMPLE_FIRST and (count - SAMPLE_FIRST) % SAMPLE_THEREAFTER != 0
 
-    def _timestamp(self, now: int) -> str:
+    def _format_timestamp(self, now: int) -> str:
         """Format a time in nanoseconds, with microseconds and the time zone.
 
         The zone is Z for UTC, or otherwise an offset such as +0200.
         """
-        second, rest = divmod(now, 1_000_000_000)
+        second, nanos = divmod(now, 1_000_000_000)
         # Everything except the microseconds is formatted only once per second.
         if second != self._stamp_second:
-            clock = time.localtime(second)
+            local_time = time.localtime(second)
             self._stamp_second = second
-            self._stamp_head = time.strftime("%Y-%m-%dT%H:%M:%S", clock)
-            zone = time.strftime("%z", clock)
-            self._stamp_zone = "Z" if clock.tm_gmtoff == 0 else zone
-        return f"{self._stamp_head}.{rest // 1000:06d}{self._stamp_zone}"
+            self._stamp_prefix = time.strftime("%Y-%m-%dT%H:%M:%S", local_time)
+            zone = time.strftime("%z", local_time)
+            self._stamp_zone = "Z" if local_time.tm_gmtoff == 0 else zone
+        return f"{self._stamp_prefix}.{nanos // 1000:06d}{self._stamp_zone}"
 
 
 class Logger:
@@ -158,21 +158,21 @@ class Logger:
     Creating a logger is cheap. `bind` returns one that adds the same fields to every line.
     """
 
-    __slots__ = ("_fields", "_log", "_place")
+    __slots__ = ("_fields", "_log", "_module_path")
 
     def __init__(
-        self, log: Log, fields: Mapping[str, object] | None = None, place: str = ""
+        self, log: LogCore, fields: Mapping[str, object] | None = None, module_path: str = ""
     ) -> None:
         self._log = log
         self._fields = dict(fields) if fields else {}
-        self._place = place
+        self._module_path = module_path
 
     def bind(self, **fields: object) -> Logger:
         """Return a logger that adds these fields to every line, in addition to the fields of this
         logger."""
-        return Logger(self._log, {**self._fields, **fields}, self._place)
+        return Logger(self._log, {**self._fields, **fields}, self._module_path)
 
-    def enabled(self, level: int) -> bool:
+    def is_enabled(self, level: int) -> bool:
         """Whether lines of this level are written.
 
         Use this if the fields are expensive to collect.
@@ -204,28 +204,28 @@ class Logger:
     def _write(self, level: int, msg: str, fields: dict[str, object]) -> None:
         if self._fields:
             fields = {**self._fields, **fields}
-        self._log.write(level, _caller(self._place), msg, fields)
+        self._log.write(level, _find_caller(self._module_path), msg, fields)
 
 
-def _caller(place: str) -> str:
+def _find_caller(module_path: str) -> str:
     """Return the location of the code that writes to the log, as ``folder/file.py:line``.
 
     Compiled code has no frame, and therefore no line number. In this case, the frame found here is
-    from a different directory than ``place``, and the line is shown as 0.
+    from a different directory than ``module_path``, and the line is shown as 0.
     """
     # This function is called by `Logger._write`, which is called by `info` and similar methods.
     # Their caller is the frame to show.
     frame = sys._getframe(3)
     path = frame.f_code.co_filename
     # Only the last directory is shown, as in etcd.
-    cut = path.rfind("/", 0, path.rfind("/"))
-    found = path[cut + 1 :]
-    if place and found.partition("/")[0] != place.partition("/")[0]:
-        return f"{place}:0"
-    return f"{found}:{frame.f_lineno}"
+    slash = path.rfind("/", 0, path.rfind("/"))
+    short_path = path[slash + 1 :]
+    if module_path and short_path.partition("/")[0] != module_path.partition("/")[0]:
+        return f"{module_path}:0"
+    return f"{short_path}:{frame.f_lineno}"
 
 
-def stack() -> str:
+def format_stack() -> str:
     """Return the calls that led here, innermost first, for etcd's ``stacktrace`` field."""
     frame = sys._getframe(2)
     calls = traceback.StackSummary.extract(
@@ -234,101 +234,107 @@ def stack() -> str:
     return "\n".join(f"{call.name}\n\t{call.filename}:{call.lineno}" for call in calls)
 
 
-def exception_stack(error: BaseException) -> str:
+def format_exception_stack(error: BaseException) -> str:
     """Return the calls through which an exception passed, outermost first, for a ``stacktrace``
     field."""
     calls = traceback.extract_tb(error.__traceback__, limit=-MAX_STACK_FRAMES)
     return "\n".join(f"{call.name}\n\t{call.filename}:{call.lineno}" for call in calls)
 
 
-def took(seconds: float) -> timedelta:
+def to_duration(seconds: float) -> timedelta:
     """Convert a measured time into a field: ``lg.info("...", took=log.took(end - start))``."""
     return timedelta(seconds=seconds)
 
 
-_names: dict[str, str] = {}  # keyword -> name in the log
+_field_names: dict[str, str] = {}  # keyword -> name in the log
 
 
-def field_name(name: str) -> str:
+def to_log_field_name(name: str) -> str:
     """Return the name under which a keyword argument appears in the log."""
     # Keywords come from the source code, so the cache stays small.
-    known = _names.get(name)
-    if known is None:
-        known = "_".join(part.replace("_", "-") for part in name.split("__"))
-        _names[name] = known
-    return known
+    cached = _field_names.get(name)
+    if cached is None:
+        cached = "_".join(part.replace("_", "-") for part in name.split("__"))
+        _field_names[name] = cached
+    return cached
 
 
-def render(value: object) -> object:
+def render_log_value(value: object) -> object:
     """Convert the value of a field into a type that JSON supports, in the same form as in etcd's
     log."""
     if isinstance(value, str):
-        return shortened(value)
+        return truncate_text(value)
     if value is None or isinstance(value, bool | int):
         return value
     if isinstance(value, float):
         return value if value - value == 0 else str(value)  # JSON does not support NaN and infinity
     # Keys can consist of any bytes, and be as long as a request.
     if isinstance(value, bytes | bytearray | memoryview):
-        return shortened(bytes(value[: MAX_TEXT + 1]).decode("utf-8", "backslashreplace"))
+        return truncate_text(
+            bytes(value[: MAX_TEXT_LENGTH + 1]).decode("utf-8", "backslashreplace")
+        )
     if isinstance(value, timedelta):
-        return durations.render(round(value / timedelta(microseconds=1)) * 1000)
+        return durations.format_duration(round(value / timedelta(microseconds=1)) * 1000)
     if isinstance(value, BaseException):
-        return shortened(str(value) or type(value).__name__)
+        return truncate_text(str(value) or type(value).__name__)
     if isinstance(value, Mapping):
-        return _if_short({shortened(str(key)): render(item) for key, item in value.items()})
+        return _truncate_collection(
+            {truncate_text(str(key)): render_log_value(item) for key, item in value.items()}
+        )
     if isinstance(value, Iterable):
-        return _if_short([render(item) for item in value])
-    return shortened(str(value))
+        return _truncate_collection([render_log_value(item) for item in value])
+    return truncate_text(str(value))
 
 
-def shortened(text: str) -> str:
-    """Return the text, or its first `MAX_TEXT` characters and how many more there were."""
-    left_out = len(text) - MAX_TEXT
-    return text if left_out <= 0 else f"{text[:MAX_TEXT]}... ({left_out} more)"
+def truncate_text(text: str) -> str:
+    """Return the text, or its first `MAX_TEXT_LENGTH` characters and how many more there were."""
+    omitted = len(text) - MAX_TEXT_LENGTH
+    return text if omitted <= 0 else f"{text[:MAX_TEXT_LENGTH]}... ({omitted} more)"
 
 
-def _if_short(value: object) -> object:
+def _truncate_collection(value: object) -> object:
     """Return a rendered collection, or the beginning of its JSON if that is long."""
     text = _to_json(value)
-    return value if len(text) <= MAX_TEXT else shortened(text)
+    return value if len(text) <= MAX_TEXT_LENGTH else truncate_text(text)
 
 
-def _rendered(fields: Mapping[str, object]) -> dict[str, object]:
-    chosen: dict[str, object] = {}
+def _render_fields(fields: Mapping[str, object]) -> dict[str, object]:
+    rendered: dict[str, object] = {}
     for name, value in fields.items():
         try:
             # Stack traces have a separate limit.
-            chosen[field_name(name)] = value if name == "stacktrace" else render(value)
+            rendered[to_log_field_name(name)] = (
+                value if name == "stacktrace" else render_log_value(value)
+            )
         except Exception as error:  # from a value's __str__; still write the line
-            chosen[field_name(name)] = f"<unprintable {type(value).__name__}: {error!r}>"
-    return chosen
+            rendered[to_log_field_name(name)] = f"<unprintable {type(value).__name__}: {error!r}>"
+    return rendered
 
 
 _to_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
 
-def encode_json(
-    level: str, stamp: str, caller: str, msg: str, fields: Mapping[str, object]
+def encode_json_line(
+    level: str, timestamp: str, caller: str, msg: str, fields: Mapping[str, object]
 ) -> bytes:
     """Encode one line in the ``json`` format."""
-    record: dict[str, Any] = {"level": level, "ts": stamp, "caller": caller, "msg": msg}
+    record: dict[str, Any] = {"level": level, "ts": timestamp, "caller": caller, "msg": msg}
     # If a field has the same name as one of the first four, a ``_`` is added to its name.
     if fields:
         record |= {
             name if name not in record else f"{name}_": value
-            for name, value in _rendered(fields).items()
+            for name, value in _render_fields(fields).items()
         }
     return (_to_json(record) + "\n").encode("utf-8", "backslashreplace")
 
 
-def encode_console(
-    level: str, stamp: str, caller: str, msg: str, fields: Mapping[str, object]
+def encode_console_line(
+    level: str, timestamp: str, caller: str, msg: str, fields: Mapping[str, object]
 ) -> bytes:
     """Encode one line in the ``console`` format: tabs between the parts, and the stack on separate
     lines."""
-    parts = [stamp, level, caller, msg]
-    rendered = _rendered(fields)
+    parts = [timestamp, level, caller, msg]
+    rendered = _render_fields(fields)
     # The stack contains line breaks, so it would be unreadable as JSON.
     stacktrace = rendered.pop("stacktrace", None)
     if rendered:
@@ -339,33 +345,37 @@ def encode_console(
     return line.encode("utf-8", "backslashreplace")
 
 
-_default = Log()
-os.register_at_fork(after_in_child=_default.after_fork)
-_root = Logger(_default)
+_core = LogCore()
+os.register_at_fork(after_in_child=_core.reset_lock_after_fork)
+_root_logger = Logger(_core)
 
 
 def get_logger(module: str = "") -> Logger:
     """Return the logger of the process.
 
-    It can be created before `configure` is called, and uses the new settings afterwards. Modules
+    It can be created before `configure_logging` is called, and uses the new settings afterwards. Modules
     that may be compiled must pass their ``__name__``, for the ``caller`` of their lines.
     """
-    return _root if not module else Logger(_default, place=f"{'/'.join(module.split('.')[-2:])}.py")
+    return (
+        _root_logger
+        if not module
+        else Logger(_core, module_path=f"{'/'.join(module.split('.')[-2:])}.py")
+    )
 
 
-def set_level(name: str) -> None:
+def set_log_level(name: str) -> None:
     """Change the level, which is possible at any time. Raises ValueError if the name is unknown."""
     if name not in LEVELS:
         raise ValueError(f'unknown log level "{name}" (one of {", ".join(LEVELS)})')
-    _default.level = LEVELS[name]
+    _core.level = LEVELS[name]
 
 
-def shared() -> Log:
-    """Return the `Log` behind `get_logger`. It holds the level, format and sinks."""
-    return _default
+def get_log_core() -> LogCore:
+    """Return the `LogCore` behind `get_logger`. It holds the level, format and sinks."""
+    return _core
 
 
-def configure(
+def configure_logging(
     *,
     level: str = "info",
     format: str = "json",
@@ -382,37 +392,37 @@ def configure(
     if format not in FORMATS:
         raise ValueError(f'unknown log format "{format}" (json or console)')
     settings = (level, format, tuple(outputs), rotation)
-    if _default.settings == settings:
+    if _core.settings == settings:
         return
     # If a program has taken over the log, it decides where the lines are written.
-    if _default.is_taken:
-        set_level(level)
+    if _core.is_redirected:
+        set_log_level(level)
         return
     sinks = open_sinks(list(outputs) or ["default"], rotation)
-    set_level(level)
-    _default.format = format
-    _default.replace(sinks)
-    _default.settings = settings
+    set_log_level(level)
+    _core.format = format
+    _core.replace_sinks(sinks)
+    _core.settings = settings
 
 
-def take_over(sink: Sink | None) -> None:
+def redirect_log(sink: LogSink | None) -> None:
     """Send all lines as JSON to a program's own sink, or to standard error again if it is None.
 
-    While a program has taken over the log, `configure` only sets the level.
+    While a program has taken over the log, `configure_logging` only sets the level.
     """
-    _default.format = "json"
-    _default.replace([sink or StreamSink(2)])
-    _default.is_taken = sink is not None
+    _core.format = "json"
+    _core.replace_sinks([sink or StreamSink(2)])
+    _core.is_redirected = sink is not None
 
 
-def open_sinks(outputs: list[str], rotation: str | None) -> list[Sink]:
-    """Open one sink for each output in --log-outputs. Raises the same errors as `configure`."""
-    settings = None if rotation is None else Rotation.parse(rotation)
-    check_outputs(outputs, rotated=settings is not None)
+def open_sinks(outputs: list[str], rotation: str | None) -> list[LogSink]:
+    """Open one sink for each output in --log-outputs. Raises the same errors as `configure_logging`."""
+    settings = None if rotation is None else LogRotationConfig.parse(rotation)
+    validate_log_outputs(outputs, rotated=settings is not None)
     return [_open_sink(output, settings) for output in sorted(set(outputs))]
 
 
-def check_outputs(outputs: list[str], *, rotated: bool) -> None:
+def validate_log_outputs(outputs: list[str], *, rotated: bool) -> None:
     """Raise ValueError for combinations that etcd also refuses."""
     if len(outputs) > 1 and "default" in outputs:
         raise ValueError('multi logoutput for "default" is not supported yet')
@@ -424,7 +434,7 @@ def check_outputs(outputs: list[str], *, rotated: bool) -> None:
         raise ValueError("log rotation requires exactly one file path in --log-outputs")
 
 
-def _open_sink(output: str, rotation: Rotation | None) -> Sink:
+def _open_sink(output: str, rotation: LogRotationConfig | None) -> LogSink:
     """Open the sink for one output in --log-outputs."""
     if output in ("default", "stderr"):
         return StreamSink(2)

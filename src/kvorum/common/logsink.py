@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from kvorum.common.directories import durable_rename
 
-STALL_LIMIT: Final = 1.0
+STALL_TIMEOUT_SECONDS: Final = 1.0
 """How long to wait for the slow reader of a non-blocking stream, in seconds.
 
 After that, the line is dropped.
@@ -38,7 +38,7 @@ _JOURNAL_PRIORITY: Final = {
 }
 
 
-class Sink(Protocol):
+class LogSink(Protocol):
     """A destination for log lines. ``dropped`` counts the lines that could not be written."""
 
     dropped: int
@@ -71,7 +71,7 @@ class StreamSink:
 def write_all(fd: int, data: bytes) -> None:
     """Write all of `data`, even to a pipe that another process has made non-blocking.
 
-    Raises OSError. This is a TimeoutError if the reader does not read for `STALL_LIMIT` seconds.
+    Raises OSError. This is a TimeoutError if the reader does not read for `STALL_TIMEOUT_SECONDS` seconds.
     """
     written = 0
     while written < len(data):
@@ -79,7 +79,7 @@ def write_all(fd: int, data: bytes) -> None:
             written += os.write(fd, data[written:] if written else data)
         except BlockingIOError:
             # Standard error may be shared with a program that has made it non-blocking.
-            if not select.select([], [fd], [], STALL_LIMIT)[1]:
+            if not select.select([], [fd], [], STALL_TIMEOUT_SECONDS)[1]:
                 raise TimeoutError("nobody is reading the log") from None
 
 
@@ -99,7 +99,7 @@ class FileSink(StreamSink):
         os.close(self.fd)
 
 
-class Rotation(NamedTuple):
+class LogRotationConfig(NamedTuple):
     """The settings in --log-rotation-config-json.
 
     ``maxsize`` is in MB (0 means 100), and ``maxage`` in days. ``maxbackups`` is the number of old
@@ -113,28 +113,30 @@ class Rotation(NamedTuple):
     compress: bool = False
 
     @classmethod
-    def parse(cls, text: str) -> Rotation:
+    def parse(cls, text: str) -> LogRotationConfig:
         """Parse the JSON object like Go: keys are not case-sensitive, and unknown ones are ignored.
 
         Raises ValueError with a message that describes the problem.
         """
         try:
-            given = json.loads(text)
+            parsed = json.loads(text)
         except ValueError as error:
             raise ValueError(f"improperly formatted log rotation config: {error}") from None
-        if not isinstance(given, dict):
+        if not isinstance(parsed, dict):
             raise ValueError("invalid log rotation config: it must be a JSON object")
-        kinds = {name: type(default) for name, default in cls._field_defaults.items()}
-        chosen: dict[str, Any] = {}
-        for key, value in given.items():
-            kind = kinds.get(key.lower())
-            if kind is None or value is None:
+        field_types = {name: type(default) for name, default in cls._field_defaults.items()}
+        values: dict[str, Any] = {}
+        for key, value in parsed.items():
+            field_type = field_types.get(key.lower())
+            if field_type is None or value is None:
                 continue
             # Compare the type, because `isinstance` treats True as a number.
-            if type(value) is not kind:
-                raise ValueError(f"invalid log rotation config: {key} must be {kind.__name__}")
-            chosen[key.lower()] = value
-        return cls(**chosen)
+            if type(value) is not field_type:
+                raise ValueError(
+                    f"invalid log rotation config: {key} must be {field_type.__name__}"
+                )
+            values[key.lower()] = value
+        return cls(**values)
 
 
 class RotatingFileSink:
@@ -146,7 +148,7 @@ class RotatingFileSink:
 
     MEGABYTE: Final = 1 << 20
 
-    def __init__(self, path: str, rotation: Rotation) -> None:
+    def __init__(self, path: str, rotation: LogRotationConfig) -> None:
         self.path = Path(path)
         self.rotation = rotation
         self.limit = (rotation.maxsize or 100) * self.MEGABYTE
@@ -189,57 +191,61 @@ class RotatingFileSink:
             self._file.close()
             self._file = None
         now = time.time()
-        clock = time.localtime(now) if self.rotation.localtime else time.gmtime(now)
+        time_parts = time.localtime(now) if self.rotation.localtime else time.gmtime(now)
         # The name has the same format as in the library that etcd uses (lumberjack).
-        stamp = time.strftime("%Y-%m-%dT%H-%M-%S", clock) + f".{int(now * 1000) % 1000:03d}"
-        backup = self.path.with_name(f"{self.path.stem}-{stamp}{self.path.suffix}")
+        timestamp = (
+            time.strftime("%Y-%m-%dT%H-%M-%S", time_parts) + f".{int(now * 1000) % 1000:03d}"
+        )
+        backup = self.path.with_name(f"{self.path.stem}-{timestamp}{self.path.suffix}")
         with suppress(FileNotFoundError):  # the file was deleted, so just start a new one
             self.path.rename(backup)
         self._open()
-        self._tidy()
+        self._start_cleanup_thread()
 
-    def _tidy(self) -> None:
+    def _start_cleanup_thread(self) -> None:
         """Delete and compress old files in a thread, so that logging does not have to wait."""
         # There can be only one such thread at a time, because two would compress the same file.
         if self._cleaner is not None and self._cleaner.is_alive():
             return
-        self._cleaner = threading.Thread(target=self._clean, name="log-rotation", daemon=True)
+        self._cleaner = threading.Thread(
+            target=self._prune_and_compress_backups, name="log-rotation", daemon=True
+        )
         self._cleaner.start()
 
-    def _clean(self) -> None:
+    def _prune_and_compress_backups(self) -> None:
         """Delete old files if there are too many or they are too old, and compress the others if
         enabled."""
         rotation = self.rotation
-        newest_first = self.backups()
+        newest_first = self.list_backups()
         keep = newest_first[: rotation.maxbackups] if rotation.maxbackups else newest_first
-        oldest = time.time() - rotation.maxage * 86400 if rotation.maxage else 0.0
+        cutoff = time.time() - rotation.maxage * 86400 if rotation.maxage else 0.0
         for backup in newest_first:
             try:
-                if backup not in keep or backup.stat().st_mtime < oldest:
+                if backup not in keep or backup.stat().st_mtime < cutoff:
                     backup.unlink()
                 elif rotation.compress and backup.suffix != ".gz":
-                    _compress(backup)
+                    _gzip_file(backup)
             except OSError:
                 self.dropped += 1
 
-    def backups(self) -> list[Path]:
+    def list_backups(self) -> list[Path]:
         """Return the remaining old files, newest first."""
         stem, suffix = re.escape(self.path.stem), re.escape(self.path.suffix)
         pattern = re.compile(rf"{stem}-\d{{4}}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{{3}}{suffix}(\.gz)?")
-        found = [path for path in self.path.parent.iterdir() if pattern.fullmatch(path.name)]
-        return sorted(found, key=lambda path: path.name, reverse=True)
+        backups = [path for path in self.path.parent.iterdir() if pattern.fullmatch(path.name)]
+        return sorted(backups, key=lambda path: path.name, reverse=True)
 
 
-def _compress(path: Path) -> None:
+def _gzip_file(path: Path) -> None:
     """Replace a file with a gzipped one, which gets its name only when it is complete."""
     import gzip  # rarely needed, so startup does not wait for these
     import shutil
 
     target = path.with_name(path.name + ".gz")
-    part = path.with_name(path.name + ".gz.tmp")
-    with path.open("rb") as plain, gzip.open(part, "wb") as packed:
-        shutil.copyfileobj(plain, packed)
-    durable_rename(part, target)
+    temp_path = path.with_name(path.name + ".gz.tmp")
+    with path.open("rb") as source, gzip.open(temp_path, "wb") as compressed:
+        shutil.copyfileobj(source, compressed)
+    durable_rename(temp_path, target)
     path.unlink()
 
 
@@ -258,7 +264,7 @@ class JournalSink:
 
     def write(self, line: bytes, level: str) -> None:
         try:
-            self._socket.sendto(journal_message(line.rstrip(b"\n"), level), self._path)
+            self._socket.sendto(encode_journal_entry(line.rstrip(b"\n"), level), self._path)
         except OSError:
             # There is no journal, as in a container, or it does not accept such a long line.
             self._fallback.write(line, level)
@@ -268,7 +274,7 @@ class JournalSink:
         self._socket.close()
 
 
-def journal_message(text: bytes, level: str) -> bytes:
+def encode_journal_entry(text: bytes, level: str) -> bytes:
     """Encode one entry in the journal's native protocol."""
     # The length of MESSAGE precedes its value, because the text may contain a newline.
     size = len(text).to_bytes(8, "little")

@@ -8,36 +8,36 @@ from __future__ import annotations
 import os
 from typing import Final
 
-DIR_VARIABLE: Final = "KVORUM_DIR"
+DIR_ENV_VAR: Final = "KVORUM_DIR"
 """The environment variable that names the directory."""
-ACCESS_FILE: Final = "kvorumctl.env"
+CLIENT_ENV_FILE: Final = "kvorumctl.env"
 """It contains etcdctl's environment variables, as lines of ``NAME=value``."""
 
 
-def read_variables(path: str) -> dict[str, str]:
+def read_env_file(path: str) -> dict[str, str]:
     """Return the variables in a file with lines of ``NAME=value``. Raises OSError, and ValueError
     if it is not UTF-8."""
     with open(path, encoding="utf-8") as file:
         return dict(line.rstrip("\n").partition("=")[::2] for line in file)
 
 
-def read_access(directory: str) -> dict[str, str]:
-    """Return etcdctl's variables for the member in the directory that `DIR_VARIABLE` names. Raises
+def read_member_client_env(directory: str) -> dict[str, str]:
+    """Return etcdctl's variables for the member in the directory that `DIR_ENV_VAR` names. Raises
     ValueError unless they name a server, because a default could belong to another cluster."""
     if not directory:  # probably from a shell variable that is not set
-        raise ValueError(f"{DIR_VARIABLE} is set, but empty")
+        raise ValueError(f"{DIR_ENV_VAR} is set, but empty")
     try:
-        variables = read_variables(os.path.join(directory, ACCESS_FILE))
+        variables = read_env_file(os.path.join(directory, CLIENT_ENV_FILE))
     except FileNotFoundError:
         reason = "does not exist"
         if os.path.isdir(directory):
-            reason = f"has no {ACCESS_FILE}: it is not a member's directory, or not yet"
+            reason = f"has no {CLIENT_ENV_FILE}: it is not a member's directory, or not yet"
     except OSError as error:
         reason = f"cannot be read: {(error.strerror or 'unknown error').lower()}"
     except ValueError:
-        reason = f"has a damaged {ACCESS_FILE}"
+        reason = f"has a damaged {CLIENT_ENV_FILE}"
     else:
         if variables.get("ETCDCTL_ENDPOINTS"):
             return variables
-        reason = f"has no ETCDCTL_ENDPOINTS in its {ACCESS_FILE}"
-    raise ValueError(f"{DIR_VARIABLE} is set, but {os.path.abspath(directory)} {reason}")
+        reason = f"has no ETCDCTL_ENDPOINTS in its {CLIENT_ENV_FILE}"
+    raise ValueError(f"{DIR_ENV_VAR} is set, but {os.path.abspath(directory)} {reason}")

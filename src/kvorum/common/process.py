@@ -10,13 +10,13 @@ import sys
 _is_dedicated = False
 
 
-def has_interpreter() -> bool:
+def can_spawn_python() -> bool:
     """Whether Python can be started in another process. This is not possible in a frozen program,
     or if the program embeds Python."""
     return bool(sys.executable) and not getattr(sys, "frozen", False)
 
 
-def stat_fields(pid: int | str = "self") -> list[str]:
+def read_proc_stat(pid: int | str = "self") -> list[str]:
     """Return the fields in /proc/PID/stat after the program's name, which can contain spaces.
 
     The first one is field 3 in proc(5). The result is empty if the file does not exist.
@@ -28,13 +28,13 @@ def stat_fields(pid: int | str = "self") -> list[str]:
         return []
 
 
-def resident_bytes() -> int:
+def read_resident_bytes() -> int:
     """Return the memory in use in bytes, or 0 if Linux does not provide it."""
-    stat = stat_fields()
+    stat = read_proc_stat()
     return int(stat[21]) * resource.getpagesize() if stat else 0
 
 
-def anonymous_bytes(pid: int | str = "self") -> int:
+def read_anonymous_memory_bytes(pid: int | str = "self") -> int:
     """Return the memory in use without mapped files, or 0 if Linux does not provide it."""
     try:
         with open(f"/proc/{pid}/statm") as file:
@@ -44,7 +44,7 @@ def anonymous_bytes(pid: int | str = "self") -> int:
     return (resident - mapped) * resource.getpagesize()
 
 
-def dedicate() -> None:
+def mark_process_dedicated() -> None:
     """Record that this process runs nothing but Kvorum."""
     global _is_dedicated
     _is_dedicated = True
@@ -57,7 +57,7 @@ def collect_garbage() -> None:
         gc.collect()
 
 
-def return_freed_memory() -> None:
+def release_memory_to_os() -> None:
     """Return freed memory to the system, if the C library is glibc.
 
     This can take about 10 ms, so run it in a thread.

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
-KEYS: Final = "kvorum/"
+KEY_PREFIX: Final = "kvorum/"
 """The prefix of all such keys."""
-TOKEN_USERS: Final = "kvorum-join-"
+JOIN_USER_PREFIX: Final = "kvorum-join-"
 """The prefix of the user and the role that each join token has."""
 
 
-def is_own_key(key: bytes, range_end: bytes = b"") -> bool:
+def is_reserved_key(key: bytes, range_end: bytes = b"") -> bool:
     """Whether this is a single key of Kvorum's, and not a range or an application's key."""
-    return not range_end and key.startswith(KEYS.encode())
+    return not range_end and key.startswith(KEY_PREFIX.encode())

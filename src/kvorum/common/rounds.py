@@ -8,7 +8,7 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 
-def client_of(caller: object) -> object:
+def identify_client(caller: object) -> object:
     """Return the client to which a call belongs: its connection, or the call itself if it has
     none."""
     # For a JSON request, only the address of the connection is known.
@@ -16,7 +16,7 @@ def client_of(caller: object) -> object:
     return conn if conn is not None else getattr(caller, "peer", "") or caller
 
 
-class Rounds(Generic[T]):
+class FairQueue(Generic[T]):
     """Returns one item per client in turn.
 
     Clients that have added only one item have their own queue, which gets every other turn. So they
@@ -30,14 +30,14 @@ class Rounds(Generic[T]):
     def __init__(self) -> None:
         self._sparse: OrderedDict[object, T] = OrderedDict()
         self._backlogs: OrderedDict[object, deque[T]] = OrderedDict()
-        self._took_sparse = False
+        self._last_was_sparse = False
         self._size = 0
 
     def __len__(self) -> int:
         return self._size
 
     @property
-    def clients(self) -> int:
+    def client_count(self) -> int:
         """The number of clients with items in the queue."""
         return len(self._sparse) + len(self._backlogs)
 
@@ -54,11 +54,13 @@ class Rounds(Generic[T]):
             self._sparse[client] = item
         self._size += 1
 
-    def take(self) -> T:
+    def pop(self) -> T:
         """Remove and return the next item. The queue must not be empty."""
         self._size -= 1
-        self._took_sparse = bool(self._sparse) and not (self._took_sparse and self._backlogs)
-        if self._took_sparse:
+        self._last_was_sparse = bool(self._sparse) and not (
+            self._last_was_sparse and self._backlogs
+        )
+        if self._last_was_sparse:
             return self._sparse.popitem(last=False)[1]
         client, items = self._backlogs.popitem(last=False)
         item = items.popleft()

@@ -25,33 +25,33 @@ class ThreadPool(Executor):
 
     def __init__(self, size: int | None, name: str) -> None:
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
-        self._size = size or os.cpu_count() or 1
+        self._max_threads = size or os.cpu_count() or 1
         self._name = name
         self._threads: list[threading.Thread] = []
         self._unfinished: set[Future[Any]] = set()
-        self._guard = threading.Lock()
+        self._lock = threading.Lock()
         self._is_shut_down = False
 
-    def submit(self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule a call. Raises RuntimeError after `shutdown`."""
         future = Future[T]()
-        job = future, partial(work, *args, **kwargs)
-        with self._guard:
+        job = future, partial(function, *args, **kwargs)
+        with self._lock:
             if self._is_shut_down:
                 raise RuntimeError("cannot schedule new futures after shutdown")
             self._unfinished.add(future)
             future.add_done_callback(self._unfinished.discard)
-            if len(self._threads) < min(len(self._unfinished), self._size):
+            if len(self._threads) < min(len(self._unfinished), self._max_threads):
                 self._add_thread()
             if self._threads:
                 self._jobs.put(job)
                 return future
-        _run(*job)
+        _run_job(*job)
         return future
 
     def _add_thread(self) -> None:
         name = f"{self._name}_{len(self._threads)}"
-        thread = threading.Thread(target=_serve, args=(self._jobs,), name=name, daemon=True)
+        thread = threading.Thread(target=_run_worker, args=(self._jobs,), name=name, daemon=True)
         try:
             thread.start()
         except RuntimeError:
@@ -62,7 +62,7 @@ class ThreadPool(Executor):
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Refuse new jobs, and stop the threads once they have finished the current ones."""
-        with self._guard:
+        with self._lock:
             self._is_shut_down = True
         if cancel_futures:
             for future in self._unfinished.copy():
@@ -76,18 +76,18 @@ class ThreadPool(Executor):
         self._jobs.put(None)
 
 
-def _serve(jobs: SimpleQueue[_Job | None]) -> None:
+def _run_worker(jobs: SimpleQueue[_Job | None]) -> None:
     while (job := jobs.get()) is not None:
-        _run(*job)
+        _run_job(*job)
         del job  # an idle thread must not keep the result alive
     jobs.put(None)  # for the next thread
 
 
-def _run(future: Future[T], work: Callable[[], T]) -> None:
+def _run_job(future: Future[T], function: Callable[[], T]) -> None:
     if not future.set_running_or_notify_cancel():
         return
     try:
-        result = work()
+        result = function()
     except BaseException as error:
         future.set_exception(error)
         del future  # the error's traceback refers to this frame, which would be a cycle

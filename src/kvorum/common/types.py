@@ -29,7 +29,7 @@ and as index entry.
 """
 
 
-Item = tuple[bytes, bytes]
+KeyValuePair = tuple[bytes, bytes]
 """A key and its value."""
 
 Certificate = Mapping[str, Any]
@@ -50,14 +50,14 @@ class Principal(NamedTuple):
 ANONYMOUS: Final = Principal("", 0)
 """Used if authentication is disabled, or for the server's own requests."""
 
-NAMELESS: Final = Principal("", -1)
+UNAUTHENTICATED_PRINCIPAL: Final = Principal("", -1)
 """A client that has not authenticated, although authentication is enabled."""
 
-UNRECOGNIZED: Final = Principal("", -2)
+INVALID_TOKEN_PRINCIPAL: Final = Principal("", -2)
 """A client whose token is invalid."""
 
 
-class Buckets(Protocol):
+class BucketStore(Protocol):
     """The part of the backend that stores the lists of members, users and alarms."""
 
     def get(self, bucket: str, key: bytes) -> bytes | None: ...

@@ -10,19 +10,19 @@ from __future__ import annotations
 from struct import unpack
 from typing import Final
 
-_ENDS: Final = [bytes((bits,)) for bits in range(0x80)]
-_GOES_ON: Final = [bytes((bits | 0x80,)) for bits in range(0x80)]
+_FINAL_BYTES: Final = [bytes((bits,)) for bits in range(0x80)]
+_CONTINUATION_BYTES: Final = [bytes((bits | 0x80,)) for bits in range(0x80)]
 
 
-def _pairs(highs: list[bytes]) -> tuple[bytes, ...]:
-    """Return every byte that is followed by others, combined with each of ``highs``."""
+def _build_byte_pairs(high_bytes: list[bytes]) -> tuple[bytes, ...]:
+    """Return every byte that is followed by others, combined with each of ``high_bytes``."""
     # Cutting the pairs out of one string takes half the time of concatenating them.
-    text = b"".join([high.join(_GOES_ON) + high for high in highs])
-    return unpack("2s" * (len(text) // 2), text)
+    data = b"".join([high.join(_CONTINUATION_BYTES) + high for high in high_bytes])
+    return unpack("2s" * (len(data) // 2), data)
 
 
-SHORT: Final = (*_ENDS, *_pairs(_ENDS[1:]))
+SHORT_VARINTS: Final = (*_FINAL_BYTES, *_build_byte_pairs(_FINAL_BYTES[1:]))
 """The complete varint of each number below 2**14."""
 
-LOW14: Final = _pairs(_GOES_ON)
+VARINT_PREFIXES: Final = _build_byte_pairs(_CONTINUATION_BYTES)
 """The first two bytes of the varint of a larger number, by its lowest 14 bits."""

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 else:
     # Names are imported at their first use. A program that calls `join` does not need the server,
     # which takes three times as long to import as the client, and a member does not need `join`.
-    _MODULES = {
+    _LAZY_EXPORTS = {
         "BackgroundMember": "embed.blocking",
         "Cluster": "embed.cluster",
         "Member": "embed.member",
@@ -54,14 +54,14 @@ else:
     def __getattr__(name):
         from importlib import import_module
 
-        from kvorum.installed import require_server
+        from kvorum.installed import require_server_installed
 
-        if name not in _MODULES:  # Python then looks for a submodule
+        if name not in _LAZY_EXPORTS:  # Python then looks for a submodule
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        require_server(f"kvorum.embed.{name}")
-        module = import_module(f"kvorum.{_MODULES[name]}")
-        found = globals()[name] = getattr(module, "make_config" if name == "config" else name)
-        return found
+        require_server_installed(f"kvorum.embed.{name}")
+        module = import_module(f"kvorum.{_LAZY_EXPORTS[name]}")
+        value = globals()[name] = getattr(module, "make_config" if name == "config" else name)
+        return value
 
     def __dir__():
         return sorted({*globals(), *__all__})

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Self, Unpack
 
 from kvorum.common.config import make_config
-from kvorum.embed.member import Member, note_failure
-from kvorum.member.server.errors import MemberRemoved
+from kvorum.embed.member import Member, add_failure_note
+from kvorum.member.server.errors import MemberRemovedError
 
 if TYPE_CHECKING:
     from kvorum.common.config.given import Settings
@@ -29,13 +29,13 @@ class Cluster:
     """
 
     def __init__(self, size: int = 3, **settings: Unpack[Settings]) -> None:
-        own = settings.keys() & {"name", "data_dir", "wal_dir", "initial_cluster"}
-        if own:
-            raise TypeError(f"the cluster sets {', '.join(sorted(own))} for each member")
+        reserved = settings.keys() & {"name", "data_dir", "wal_dir", "initial_cluster"}
+        if reserved:
+            raise TypeError(f"the cluster sets {', '.join(sorted(reserved))} for each member")
         settings.setdefault("listen_client_urls", "http://127.0.0.1:0")
         settings.setdefault("listen_peer_urls", "http://127.0.0.1:0")
-        self._process: int | None = None
-        self._delete_folder: Callable[[], object] = lambda: None
+        self._owner_pid: int | None = None
+        self._delete_directory: Callable[[], object] = lambda: None
         self.members: list[Member] = []
         """All members, in the order of their names."""
         for number in range(size):
@@ -56,49 +56,53 @@ class Cluster:
         member from the cluster does not count."""
         await self.stop()
         for failure in (member.failure for member in self.members):
-            if failure is not None and not isinstance(failure, MemberRemoved):
+            if failure is not None and not isinstance(failure, MemberRemovedError):
                 if error is None:
                     raise failure
-                note_failure(error, failure)
+                add_failure_note(error, failure)
 
     async def start(self) -> None:
         """Start all members. If one fails, stop them all and raise the exceptions of
         `Member.start`."""
         try:
-            self._prepare()
+            self._configure_members()
             async with asyncio.TaskGroup() as group:
                 for member in self.members:
                     group.create_task(member.start())
-        except BaseException as why:
+        except BaseException as error:
             await self.stop()
             # The errors in a group usually have the same cause, and callers expect the exceptions
             # of `Member.start`.
-            if isinstance(why, BaseExceptionGroup):
-                raise why.exceptions[0] from None
+            if isinstance(error, BaseExceptionGroup):
+                raise error.exceptions[0] from None
             raise
 
-    def _prepare(self) -> None:
+    def _configure_members(self) -> None:
         """Bind the ports of all members, because each member must know those of the others before
         it starts."""
         from tempfile import mkdtemp  # not needed by the `kvorum` command
 
-        self._process = os.getpid()
+        self._owner_pid = os.getpid()
         parent = mkdtemp(prefix="kvorum-")
-        self._delete_folder = weakref.finalize(self, _delete, parent, self._process)
+        self._delete_directory = weakref.finalize(
+            self, _delete_cluster_data, parent, self._owner_pid
+        )
         for member in self.members:
             member.bind()
-        whole = ",".join(member.config.initial_cluster for member in self.members)
+        initial_cluster = ",".join(member.config.initial_cluster for member in self.members)
         for member in self.members:
-            folder = str(Path(parent, member.config.name))
-            member.config = replace(member.config, initial_cluster=whole, data_dir=folder)
+            directory = str(Path(parent, member.config.name))
+            member.config = replace(
+                member.config, initial_cluster=initial_cluster, data_dir=directory
+            )
 
     async def stop(self) -> None:
         """Stop all members and delete their data. Then raise the exceptions of `Member.stop`, if
         there were any. In a forked child, this does nothing."""
-        if self._process not in (None, os.getpid()):
+        if self._owner_pid not in (None, os.getpid()):
             return
         try:
-            ends = await asyncio.gather(
+            results = await asyncio.gather(
                 *(member.stop() for member in self.members), return_exceptions=True
             )
         except asyncio.CancelledError:
@@ -108,15 +112,15 @@ class Cluster:
                     await member.stop()
             raise
         finally:
-            self._delete_folder()
-        for end in ends:
-            if end is not None:
-                raise end
+            self._delete_directory()
+        for result in results:
+            if result is not None:
+                raise result
 
 
-def _delete(folder: str, process: int) -> None:
+def _delete_cluster_data(directory: str, owner_pid: int) -> None:
     """Delete the data of a cluster, unless this is a forked child: its parent still uses it."""
     from shutil import rmtree  # not needed by the `kvorum` command
 
-    if os.getpid() == process:
-        rmtree(folder, ignore_errors=True)
+    if os.getpid() == owner_pid:
+        rmtree(directory, ignore_errors=True)

@@ -23,143 +23,147 @@ from contextlib import suppress
 from typing import Any, Final
 
 from kvorum.common.config import ServerConfig
-from kvorum.common.forks import NO_FORK, PRIVATE
-from kvorum.common.net.urls import EVERYWHERE
-from kvorum.member.api.listeners import Listeners
+from kvorum.common.forks import CLOSE_ON_FORK, FORK_LOCK
+from kvorum.common.net.urls import WILDCARD_TO_LOOPBACK
+from kvorum.member.api.listeners import ListenerGroup
 
-PATIENCE: Final = 2.0
+RELEASE_TIMEOUT_SECONDS: Final = 2.0
 """Seconds that a stopping member waits for children that have not replaced their descriptors yet.
 A child that was forked by C code may never do so."""
-_POLL: Final = 0.005
+_POLL_INTERVAL_SECONDS: Final = 0.005
 """Seconds between two checks for such children."""
-_DESCRIPTORS: Final = "/proc/self/fd" if sys.platform == "linux" else "/dev/fd"
+_FD_DIRECTORY: Final = "/proc/self/fd" if sys.platform == "linux" else "/dev/fd"
 _PATH_MAX: Final = 1024
 """The size of the buffer that F_GETPATH fills on macOS, in bytes."""
 
-_claims: Final[set[Claim]] = set()
+_guards: Final[set[ForkGuard]] = set()
 
 
-class Claim:
+class ForkGuard:
     """The directories and addresses of a member, from before it opens them until `release`."""
 
-    def __init__(self, config: Callable[[], ServerConfig], listeners: Iterable[Listeners]) -> None:
-        self._config = config
+    def __init__(
+        self, get_config: Callable[[], ServerConfig], listeners: Iterable[ListenerGroup]
+    ) -> None:
+        self._get_config = get_config
         self._listeners = tuple(listeners)
-        self._process = os.getpid()
+        self._owner_pid = os.getpid()
         # Children inherit this pipe, and give it up last. Once the member has closed its own end,
         # the end of the file therefore means that no child holds anything.
-        with NO_FORK:
-            self._reading, self._writing = os.pipe()
-            os.set_blocking(self._reading, False)
-            _claims.add(self)
+        with FORK_LOCK:
+            self._read_fd, self._write_fd = os.pipe()
+            os.set_blocking(self._read_fd, False)
+            _guards.add(self)
 
     @property
     def is_inherited(self) -> bool:
         """Whether this process is a fork of the one in which the member runs."""
-        return self._process != os.getpid()
+        return self._owner_pid != os.getpid()
 
     async def release(self) -> None:
         """Wait until no child holds anything. Call this after the member has closed everything."""
         try:
             await asyncio.sleep(0)  # asyncio closes connections in the next turn of the loop
         finally:
-            with NO_FORK:
-                _claims.discard(self)
-                os.close(self._writing)
+            with FORK_LOCK:
+                _guards.discard(self)
+                os.close(self._write_fd)
             for listeners in self._listeners:
                 listeners.addresses.clear()
             try:
-                await _until_closed(self._reading)
+                await _wait_for_pipe_eof(self._read_fd)
             finally:
-                os.close(self._reading)
+                os.close(self._read_fd)
 
-    def directories(self) -> Iterator[str]:
+    def iter_directories(self) -> Iterator[str]:
         """Yield the real paths of the directories that contain only the member's files."""
-        config = self._config()
+        config = self._get_config()
         # A new log is created in a temporary directory, which is then renamed.
         temporary = config.wal_path.rstrip("/") + ".tmp"
         for path in (config.member_dir, config.snap_dir, config.wal_path, temporary):
             yield os.path.realpath(path)
 
-    def has_rival(self) -> bool:
+    def has_directory_conflict(self) -> bool:
         """Whether another member in this process has claimed one of these directories."""
-        own = set(self.directories())
-        return any(own.intersection(other.directories()) for other in _claims - {self})
+        directories = set(self.iter_directories())
+        return any(directories.intersection(other.iter_directories()) for other in _guards - {self})
 
-    def addresses(self) -> Iterator[Any]:
+    def iter_addresses(self) -> Iterator[Any]:
         """Yield the addresses to which the member's sockets are bound."""
         for listeners in self._listeners:
             yield from listeners.addresses
 
-    def pipe(self) -> tuple[int, int]:
-        return self._reading, self._writing
+    def get_pipe_fds(self) -> tuple[int, int]:
+        return self._read_fd, self._write_fd
 
 
-async def _until_closed(pipe: int) -> None:
-    deadline = time.monotonic() + PATIENCE
+async def _wait_for_pipe_eof(pipe: int) -> None:
+    deadline = time.monotonic() + RELEASE_TIMEOUT_SECONDS
     while time.monotonic() < deadline:
         try:
             os.read(pipe, 1)
             return
         except BlockingIOError:
-            await asyncio.sleep(_POLL)
+            await asyncio.sleep(_POLL_INTERVAL_SECONDS)
 
 
-def _after_fork() -> None:
+def _drop_inherited_fds() -> None:
     """In a new child, give up everything that belongs to the members of the parent."""
-    claims = list(_claims)
-    _claims.clear()
-    if not claims:
+    guards = list(_guards)
+    _guards.clear()
+    if not guards:
         return
-    found = [*_private(), *_claimed(claims), *(end for claim in claims for end in claim.pipe())]
-    PRIVATE.clear()
-    nothing = os.open(os.devnull, os.O_RDWR)
-    for descriptor in found:
-        os.dup2(nothing, descriptor, inheritable=False)
-    os.close(nothing)
+    fds = [
+        *_iter_private_fds(),
+        *_iter_guarded_fds(guards),
+        *(fd for guard in guards for fd in guard.get_pipe_fds()),
+    ]
+    CLOSE_ON_FORK.clear()
+    devnull = os.open(os.devnull, os.O_RDWR)
+    for fd in fds:
+        os.dup2(devnull, fd, inheritable=False)
+    os.close(devnull)
 
 
-def _private() -> Iterator[int]:
-    for one in list(PRIVATE):
+def _iter_private_fds() -> Iterator[int]:
+    for file in list(CLOSE_ON_FORK):
         # A closed file raises ValueError, and a closed socket returns -1.
         with suppress(ValueError):
-            if one.fileno() >= 0:
-                yield one.fileno()
+            if file.fileno() >= 0:
+                yield file.fileno()
 
 
-def _claimed(claims: list[Claim]) -> Iterator[int]:
+def _iter_guarded_fds(guards: list[ForkGuard]) -> Iterator[int]:
     """Yield the descriptors of files in the claimed directories, and of sockets with the claimed
     addresses. These include accepted connections."""
-    directories = tuple(f"{path}/" for claim in claims for path in claim.directories())
-    addresses = [address for claim in claims for address in claim.addresses()]
-    for name in os.listdir(_DESCRIPTORS) if os.path.isdir(_DESCRIPTORS) else ():
+    directories = tuple(f"{path}/" for guard in guards for path in guard.iter_directories())
+    addresses = [address for guard in guards for address in guard.iter_addresses()]
+    for name in os.listdir(_FD_DIRECTORY) if os.path.isdir(_FD_DIRECTORY) else ():
         # For example, the descriptor that was used to list the others is already closed.
         with suppress(OSError):
             if stat.S_ISSOCK(os.fstat(int(name)).st_mode):
-                local = _local_address(int(name))
-                if any(_covers(address, local) for address in addresses):
+                local = _get_local_address(int(name))
+                if any(_matches_listener_address(address, local) for address in addresses):
                     yield int(name)
-            elif f"{_path(int(name))}/".startswith(directories):
+            elif f"{_get_fd_path(int(name))}/".startswith(directories):
                 yield int(name)
 
 
-def _path(descriptor: int) -> str:
+def _get_fd_path(fd: int) -> str:
     """Return the real path of an open file. Raises OSError."""
     if sys.platform == "darwin":
-        return os.fsdecode(
-            fcntl.fcntl(descriptor, fcntl.F_GETPATH, bytes(_PATH_MAX)).split(b"\0")[0]
-        )
-    return os.readlink(f"{_DESCRIPTORS}/{descriptor}")
+        return os.fsdecode(fcntl.fcntl(fd, fcntl.F_GETPATH, bytes(_PATH_MAX)).split(b"\0")[0])
+    return os.readlink(f"{_FD_DIRECTORY}/{fd}")
 
 
-def _local_address(descriptor: int) -> Any:
+def _get_local_address(fd: int) -> Any:
     """Return the local address of a stream socket, or None for other types. Raises OSError."""
     # With a default timeout, Python would make the socket non-blocking, in the parent too. A new
     # child has no other thread that could notice the change of the default.
     timeout = socket.getdefaulttimeout()
     socket.setdefaulttimeout(None)
     try:
-        borrowed = socket.socket(fileno=descriptor)
+        borrowed = socket.socket(fileno=fd)
     finally:
         socket.setdefaulttimeout(timeout)
     try:
@@ -169,14 +173,14 @@ def _local_address(descriptor: int) -> Any:
         borrowed.detach()
 
 
-def _covers(bound: Any, local: Any) -> bool:
+def _matches_listener_address(bound: Any, local: Any) -> bool:
     """Whether a socket with the address ``local`` belongs to a listener that is ``bound``."""
-    if isinstance(bound, tuple) and isinstance(local, tuple) and bound[0] in EVERYWHERE:
+    if isinstance(bound, tuple) and isinstance(local, tuple) and bound[0] in WILDCARD_TO_LOOPBACK:
         return bound[1:2] == local[1:2]
     return bool(bound == local)
 
 
 os.register_at_fork(
-    before=NO_FORK.acquire, after_in_parent=NO_FORK.release, after_in_child=NO_FORK.release
+    before=FORK_LOCK.acquire, after_in_parent=FORK_LOCK.release, after_in_child=FORK_LOCK.release
 )
-os.register_at_fork(after_in_child=_after_fork)
+os.register_at_fork(after_in_child=_drop_inherited_fds)

@@ -7,7 +7,7 @@ import sys
 from kvorum.member.server.errors import StartError
 
 
-def refuse_green_threads() -> None:
+def reject_green_threads() -> None:
     """Raise StartError if the standard library is monkey-patched. The member's threads would be
     greenlets, and its event loop would never let them run."""
     gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")

@@ -24,16 +24,16 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakSet
 
-from kvorum.client.arguments import seconds, text
-from kvorum.client.errors import Refused, Unavailable
+from kvorum.client.arguments import check_seconds, check_str
+from kvorum.client.errors import InvalidRequest, Unavailable
 from kvorum.client.settings import parse_endpoint
-from kvorum.common.process import has_interpreter
+from kvorum.common.process import can_spawn_python
 from kvorum.embed.orders import (
-    STARTING,
-    STOP_SECONDS,
-    JoinOrders,
-    connect_to_member,
-    pid_namespace,
+    STARTING_MESSAGE,
+    STOP_TIMEOUT_SECONDS,
+    JoinOptions,
+    connect_to_member_process,
+    get_pid_namespace,
     read_lines,
 )
 
@@ -43,16 +43,16 @@ if TYPE_CHECKING:
 
 C = TypeVar("C", "Client[bytes]", "AsyncClient[bytes]")
 
-SHORTEST_SECRET: Final = 20
+MIN_SECRET_BYTES: Final = 20
 """In bytes. Anyone who can connect to a copy can test guesses of the secret offline."""
-FEWEST_SECRET_BITS: Final = 40
+MIN_SECRET_BITS: Final = 40
 """The estimate for 20 random hex digits is about 60."""
-_PAUSES: Final = (0.1, 1.0, 2.0, 5.0, 10.0)
+_RESTART_BACKOFF_SECONDS: Final = (0.1, 1.0, 2.0, 5.0, 10.0)
 """Seconds before each restart of a process that keeps failing. The last value is repeated."""
-_CONNECT_SECONDS: Final = 1.0
+_CONNECT_TIMEOUT_SECONDS: Final = 1.0
 """How long the client tries to connect to one member. During an election, it tries them all, and
 two frozen ones must not delay it for long."""
-_NOT_INHERITED: Final = ("ETCD_", "NOTIFY_SOCKET", "PYTHONOPTIMIZE", "PYTHONINSPECT")
+_EXCLUDED_ENV_PREFIXES: Final = ("ETCD_", "NOTIFY_SOCKET", "PYTHONOPTIMIZE", "PYTHONINSPECT")
 """Prefixes of environment variables that are meant for the program or for another server."""
 
 log: Final = logging.getLogger("kvorum.join")
@@ -61,18 +61,18 @@ _connections: Final[WeakSet[socket.socket]] = WeakSet()
 """This program's connections to the processes of members."""
 
 
-def _close_connections() -> None:
+def _close_inherited_connections() -> None:
     """Close them in a forked child, which would otherwise keep members running after its parent."""
     for connection in list(_connections):
         connection.close()
 
 
-os.register_at_fork(after_in_child=_close_connections)
+os.register_at_fork(after_in_child=_close_inherited_connections)
 
 
 @contextmanager
 def join(
-    copies: str | Iterable[str],
+    instances: str | Iterable[str],
     *,
     secret: str | bytes,
     data_dir: str | os.PathLike[str],
@@ -84,7 +84,7 @@ def join(
 ) -> Iterator[Client[bytes]]:
     """Form a cluster with the other copies of this program, and return a client for it.
 
-    `copies` lists one ``host`` or ``host:port`` for each copy, or is a single DNS name for all of
+    `instances` lists one ``host`` or ``host:port`` for each copy, or is a single DNS name for all of
     them. Each copy uses three consecutive ports, by default 2379 to 2381. Pass this copy's
     `address` if several of them belong to this machine. `secret` is the same random text of at
     least 20 characters for all copies, and gives full access to the cluster. `data_dir` is a
@@ -108,26 +108,32 @@ def join(
     """
     from kvorum.client import Client
 
-    orders = _orders(
-        copies, secret, data_dir, address, members=members, after=replace_after, create=create
+    options = _build_join_options(
+        instances,
+        secret,
+        data_dir,
+        address,
+        members=members,
+        replace_after=replace_after,
+        create=create,
     )
-    timeout = None if timeout is None else seconds("timeout", timeout)
-    keeper = _Keeper(orders)
+    timeout = None if timeout is None else check_seconds("timeout", timeout)
+    supervisor = _MemberSupervisor(options)
     try:
-        keeper.start()
-        wait([keeper.ready], timeout)
-        with keeper.connect(Client) as client:
+        supervisor.start()
+        wait([supervisor.ready], timeout)
+        with supervisor.create_client(Client) as client:
             yield client
     finally:
         try:
-            wait([keeper.leave()], orders.handover + STOP_SECONDS)
+            wait([supervisor.release_member()], options.handover + STOP_TIMEOUT_SECONDS)
         finally:
-            keeper.kill()
+            supervisor.kill_if_overdue()
 
 
 @asynccontextmanager
 async def join_async(
-    copies: str | Iterable[str],
+    instances: str | Iterable[str],
     *,
     secret: str | bytes,
     data_dir: str | os.PathLike[str],
@@ -140,232 +146,260 @@ async def join_async(
     """Do the same as `join` for ``async with``, and return an AsyncClient."""
     from kvorum.client import AsyncClient
 
-    orders = _orders(
-        copies, secret, data_dir, address, members=members, after=replace_after, create=create
+    options = _build_join_options(
+        instances,
+        secret,
+        data_dir,
+        address,
+        members=members,
+        replace_after=replace_after,
+        create=create,
     )
-    timeout = None if timeout is None else seconds("timeout", timeout)
-    keeper = _Keeper(orders)
+    timeout = None if timeout is None else check_seconds("timeout", timeout)
+    supervisor = _MemberSupervisor(options)
     try:
-        keeper.start()
-        await asyncio.wait([asyncio.wrap_future(keeper.ready)], timeout=timeout)
-        async with keeper.connect(AsyncClient) as client:
+        supervisor.start()
+        await asyncio.wait([asyncio.wrap_future(supervisor.ready)], timeout=timeout)
+        async with supervisor.create_client(AsyncClient) as client:
             yield client
     finally:
         try:
-            ended = asyncio.wrap_future(keeper.leave())
-            await asyncio.wait([ended], timeout=orders.handover + STOP_SECONDS)
+            stopped = asyncio.wrap_future(supervisor.release_member())
+            await asyncio.wait([stopped], timeout=options.handover + STOP_TIMEOUT_SECONDS)
         finally:
-            keeper.kill()
+            supervisor.kill_if_overdue()
 
 
-def _estimate_bits(secret: bytes) -> float:
+def _estimate_entropy_bits(secret: bytes) -> float:
     """Estimate the entropy of a secret. Characters that repeat an earlier pair, or continue a
     sequence such as ``abc``, add none. This cannot recognize words, or a secret that is public."""
     pairs = {pair for pair in pairwise(secret) if abs(pair[1] - pair[0]) > 1}
     return len(pairs) * math.log2(len(set(secret)))
 
 
-def _orders(
-    copies: str | Iterable[str],
+def _build_join_options(
+    instances: str | Iterable[str],
     secret: str | bytes,
     data_dir: str | os.PathLike[str],
     address: str | None,
     *,
     members: int,
-    after: float,
+    replace_after: float,
     create: bool,
-) -> JoinOrders:
+) -> JoinOptions:
     """Check the arguments of `join`. Raises ValueError, TypeError, Refused."""
     if not isinstance(secret, str | bytes):
         raise TypeError(f"secret must be text or bytes, not {type(secret).__name__}")
     # A secret from a file often ends with a line break, and the same one from a variable does not.
     raw = os.fsencode(secret).strip()
-    if len(raw) < SHORTEST_SECRET or _estimate_bits(raw) < FEWEST_SECRET_BITS:
+    if len(raw) < MIN_SECRET_BYTES or _estimate_entropy_bits(raw) < MIN_SECRET_BITS:
         raise ValueError(
-            f"secret must have at least {SHORTEST_SECRET} random characters; generate one with:"
+            f"secret must have at least {MIN_SECRET_BYTES} random characters; generate one with:"
             " python -c 'import secrets; print(secrets.token_urlsafe())'"
         )
     if members not in (1, 3, 5):
         raise ValueError(f"members must be 1, 3 or 5, not {members!r}")
-    if after != math.inf and seconds("replace_after", after) < 1:
-        raise ValueError(f"replace_after must be at least 1 second, not {after!r}")
-    if not has_interpreter():
-        raise Refused("embed.join must start a Python process, which a frozen program cannot do")
+    if replace_after != math.inf and check_seconds("replace_after", replace_after) < 1:
+        raise ValueError(f"replace_after must be at least 1 second, not {replace_after!r}")
+    if not can_spawn_python():
+        raise InvalidRequest(
+            "embed.join must start a Python process, which a frozen program cannot do"
+        )
     if not isinstance(data_dir, str | os.PathLike):
         raise TypeError(f"data_dir must be a path, not {data_dir!r}")
     if not data_dir:
         raise ValueError("data_dir must not be empty")
-    folder, own = os.path.abspath(data_dir), "" if address is None else text("address", address)
-    return JoinOrders(
-        _entries(copies), raw.hex(), folder, own, members, after, create, started=time.time()
+    directory, local_address = (
+        os.path.abspath(data_dir),
+        "" if address is None else check_str("address", address),
+    )
+    return JoinOptions(
+        _parse_instance_addresses(instances),
+        raw.hex(),
+        directory,
+        local_address,
+        members,
+        replace_after,
+        create,
+        started=time.time(),
     )
 
 
-def _entries(copies: str | Iterable[str]) -> list[str]:
+def _parse_instance_addresses(instances: str | Iterable[str]) -> list[str]:
     """Return the addresses in the first argument of `join`. Raises ValueError, TypeError."""
-    is_list = isinstance(copies, Iterable) and not isinstance(copies, str | bytes)
-    entries: list[str] = []
-    for item in copies if is_list else [copies]:
+    is_list = isinstance(instances, Iterable) and not isinstance(instances, str | bytes)
+    addresses: list[str] = []
+    for item in instances if is_list else [instances]:
         if not isinstance(item, str):
             raise TypeError(f'copies must contain text, such as "10.0.0.1:2379", not {item!r}')
-        entries += filter(None, map(str.strip, item.split(",")))
-    if not entries:
+        addresses += filter(None, map(str.strip, item.split(",")))
+    if not addresses:
         raise ValueError("copies is empty: pass the address of each copy, or a DNS name for all")
-    return entries
+    return addresses
 
 
-class _Keeper:
+class _MemberSupervisor:
     """Keeps the copy's process running, and handles its reports, in a thread."""
 
-    def __init__(self, orders: JoinOrders) -> None:
+    def __init__(self, options: JoinOptions) -> None:
         self.ready = Future[None]()
         """Done when the program can continue, or if the copy cannot run."""
-        self._orders = orders
-        self._ended = Future[None]()
+        self._options = options
+        self._stopped = Future[None]()
         self._leaving = threading.Event()
         self._lock = threading.Lock()
-        self._program = os.getpid()
+        self._owner_pid = os.getpid()
         self._is_started = False
         self._connection: socket.socket | None = None
-        self._process: int | None = None
+        self._member_pid: int | None = None
         """The ID of the member's process, while this program is connected to it and can see it."""
-        self._may_kill_at = math.inf
-        """When that process must have reacted to `leave`, on the monotonic clock."""
-        self._may_restart = False
+        self._kill_deadline = math.inf
+        """When that process must have reacted to `release_member`, on the monotonic clock."""
+        self._is_restart_expected = False
         """Whether the connection ends for a normal reason."""
         self._session: Session | None = None
-        self._access: list[Any] = []
+        self._connection_info: list[Any] = []
         """The endpoints, the user, the password, and the path of the CA's certificate."""
-        self._reason = STARTING
-        self._refusal = ""
-        self._is_lost = False
+        self._reason = STARTING_MESSAGE
+        self._fatal_error = ""
+        self._is_cluster_lost = False
         """Whether the program's cluster is gone for good."""
         self._failures = 0
 
     def start(self) -> None:
-        threading.Thread(target=self._keep_until_end, name="kvorum-join", daemon=True).start()
+        threading.Thread(target=self._run_thread, name="kvorum-join", daemon=True).start()
         self._is_started = True
 
-    def connect(self, kind: type[C]) -> C:
+    def create_client(self, client_type: type[C]) -> C:
         """Return a client that follows the changes of members. Raises Refused, Unavailable."""
         if not self.ready.done():
             raise Unavailable(f"cannot join the cluster: {self._reason}")
         with self._lock:
-            if self._refusal:
-                raise Refused(self._refusal)
-            endpoints, user, password, cacert = self._access
-            client = kind(endpoints, user=user, password=password, cacert=cacert)
+            if self._fatal_error:
+                raise InvalidRequest(self._fatal_error)
+            endpoints, user, password, cacert = self._connection_info
+            client = client_type(endpoints, user=user, password=password, cacert=cacert)
             session = self._session = client._view.session
-            session.settings = session.settings._replace(connect_time=_CONNECT_SECONDS)
+            session.settings = session.settings._replace(connect_timeout=_CONNECT_TIMEOUT_SECONDS)
         return client
 
-    def leave(self) -> Future[None]:
+    def release_member(self) -> Future[None]:
         """Leave the member. The result is done once it has stopped, or has confirmed that other
         programs still use it."""
-        if os.getpid() == self._program:  # in a forked child, it belongs to the parent
+        if os.getpid() == self._owner_pid:  # in a forked child, it belongs to the parent
             with self._lock:
                 self._leaving.set()
-                self._may_kill_at = time.monotonic() + self._orders.handover + STOP_SECONDS - 1
+                self._kill_deadline = (
+                    time.monotonic() + self._options.handover + STOP_TIMEOUT_SECONDS - 1
+                )
                 if self._connection is not None:
-                    _send(self._connection, "")
+                    _send_line(self._connection, "")
                 if self._is_started:
-                    return self._ended
-        nothing = Future[None]()
-        nothing.set_result(None)
-        return nothing
+                    return self._stopped
+        completed = Future[None]()
+        completed.set_result(None)
+        return completed
 
-    def kill(self) -> None:
+    def kill_if_overdue(self) -> None:
         """End the process if it hangs, or if no other program uses it and this one cannot wait. A
         member's files survive this."""
-        if os.getpid() == self._program and time.monotonic() >= self._may_kill_at:
+        if os.getpid() == self._owner_pid and time.monotonic() >= self._kill_deadline:
             with self._lock, suppress(OSError):
-                if self._process is not None:
-                    os.kill(self._process, signal.SIGKILL)
-            wait([self._ended], STOP_SECONDS)
+                if self._member_pid is not None:
+                    os.kill(self._member_pid, signal.SIGKILL)
+            wait([self._stopped], STOP_TIMEOUT_SECONDS)
 
-    def _keep(self) -> None:
-        while self._run() and not self._leaving.is_set() and not self._is_lost:
-            if self._may_restart:
+    def _run_restart_loop(self) -> None:
+        while (
+            self._supervise_process() and not self._leaving.is_set() and not self._is_cluster_lost
+        ):
+            if self._is_restart_expected:
                 continue
-            if not self.ready.done() and (self._refusal or self._failures == len(_PAUSES)):
+            if not self.ready.done() and (
+                self._fatal_error or self._failures == len(_RESTART_BACKOFF_SECONDS)
+            ):
                 break
             log.warning("the member's process has exited; restarting it")
-            self._leaving.wait(_PAUSES[min(self._failures, len(_PAUSES) - 1)])
+            self._leaving.wait(
+                _RESTART_BACKOFF_SECONDS[min(self._failures, len(_RESTART_BACKOFF_SECONDS) - 1)]
+            )
             self._failures += 1
 
-    def _keep_until_end(self) -> None:
+    def _run_thread(self) -> None:
         try:
-            self._keep()
+            self._run_restart_loop()
         finally:
             if not self.ready.done():
-                self._refusal = self._refusal or f"the member cannot start: {self._reason}"
+                self._fatal_error = self._fatal_error or f"the member cannot start: {self._reason}"
                 self.ready.set_result(None)
-            self._ended.set_result(None)
+            self._stopped.set_result(None)
 
-    def _run(self) -> bool:
+    def _supervise_process(self) -> bool:
         """Connect to the member's process or start it, and handle its reports until the connection
         ends. Return False if the program is leaving, or is a fork in which gevent kept this
         thread."""
         with self._lock:
-            if self._leaving.is_set() or os.getpid() != self._program:
+            if self._leaving.is_set() or os.getpid() != self._owner_pid:
                 return False
-            child, connection = None, connect_to_member(self._orders.data_dir)
+            child, connection = None, connect_to_member_process(self._options.data_dir)
             # A process that has just begun to stop closes the connection without a report.
-            self._may_restart = connection is not None
+            self._is_restart_expected = connection is not None
             if connection is None:
                 try:
-                    child, connection = _spawn()
+                    child, connection = _spawn_member_process()
                 except OSError as error:
-                    self._handle("refused", f"cannot start the member's process: {error}")
+                    self._handle_report("refused", f"cannot start the member's process: {error}")
                     return True
-                self._process = child.pid
+                self._member_pid = child.pid
             self._connection = connection
             _connections.add(connection)
-            _send(connection, json.dumps(self._orders._asdict()))
+            _send_line(connection, json.dumps(self._options._asdict()))
         is_released = False
         with connection:
             for line in read_lines(connection):
                 kind, value = json.loads(line)
-                self._may_restart, is_released = kind == "restart", kind == "released"
-                self._handle(kind, value)
-            if os.getpid() != self._program:
+                self._is_restart_expected, is_released = kind == "restart", kind == "released"
+                self._handle_report(kind, value)
+            if os.getpid() != self._owner_pid:
                 return False
             with self._lock:
-                self._connection = self._process = None
+                self._connection = self._member_pid = None
         if child is not None and is_released:
             threading.Thread(target=child.wait, name="kvorum-join", daemon=True).start()
         elif child is not None:
             child.wait()
-        elif self._may_restart:
-            self._leaving.wait(_PAUSES[0])
+        elif self._is_restart_expected:
+            self._leaving.wait(_RESTART_BACKOFF_SECONDS[0])
         return True
 
-    def _handle(self, kind: str, value: Any) -> None:
+    def _handle_report(self, kind: str, value: Any) -> None:
         if kind in ("access", "serves"):
             # After a failover, the client returns to this copy's member as soon as that works. It
             # is then unaffected by failures of the others.
             with self._lock:
-                self._access = value if kind == "access" else self._access
+                self._connection_info = value if kind == "access" else self._connection_info
                 if self._session is not None:
-                    urls = [parse_endpoint(url, secure=True) for url in self._access[0]]
-                    self._session.redirect(urls)
+                    urls = [parse_endpoint(url, secure=True) for url in self._connection_info[0]]
+                    self._session.set_endpoints(urls)
         elif kind == "ready" and value:
             self._failures = 0
             if not self.ready.done():
                 self.ready.set_result(None)
         elif kind == "stopping":
-            self._may_kill_at = 0.0
+            self._kill_deadline = 0.0
         elif kind == "process":
             pid, namespace = value
-            self._process = pid if namespace == pid_namespace() else None
-        elif kind == "cluster" and self._orders.cluster not in ("", value):
-            self._give_up("this program's cluster was replaced by a new one: restart the program")
+            self._member_pid = pid if namespace == get_pid_namespace() else None
+        elif kind == "cluster" and self._options.cluster not in ("", value):
+            self._fail_permanently(
+                "this program's cluster was replaced by a new one: restart the program"
+            )
         elif kind == "cluster":
-            self._orders = self._orders._replace(cluster=value)
+            self._options = self._options._replace(cluster=value)
         elif kind == "lost":
-            self._give_up(value)
+            self._fail_permanently(value)
         elif kind == "refused" and not self.ready.done():
-            self._refusal = value
+            self._fatal_error = value
         elif kind in ("refused", "failed"):
             self._reason = value
             log.error("%s", value)
@@ -380,44 +414,46 @@ class _Keeper:
         elif kind == "changed":
             log.info("changed the cluster's members: %s", value)
 
-    def _give_up(self, reason: str) -> None:
+    def _fail_permanently(self, reason: str) -> None:
         """Make all calls fail. Otherwise, recipes and locks would wait for a server forever."""
         with self._lock:
-            self._is_lost, self._refusal = True, reason
+            self._is_cluster_lost, self._fatal_error = True, reason
             if self._session is not None:
-                self._session.refusal = reason
+                self._session.fatal_reason = reason
         if self.ready.done():
             log.error("%s", reason)
 
 
-def _spawn() -> tuple[subprocess.Popen[bytes], socket.socket]:
+def _spawn_member_process() -> tuple[subprocess.Popen[bytes], socket.socket]:
     """Start the member's process, and return it with a connection to it. Raises OSError."""
     environment = {
-        name: value for name, value in os.environ.items() if not name.startswith(_NOT_INHERITED)
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(_EXCLUDED_ENV_PREFIXES)
     }
     # The program may have found Kvorum through a path that it added itself. Its own directory comes
     # first in that list, and is left out because its modules could hide those of Python.
     paths = sys.path if sys.flags.safe_path else sys.path[1:]
     root = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
     environment["PYTHONPATH"] = os.pathsep.join([*filter(None, paths), root])
-    ours, theirs = socket.socketpair()
-    ours.settimeout(None)  # the program may have set a default
-    with theirs:
+    parent_socket, child_socket = socket.socketpair()
+    parent_socket.settimeout(None)  # the program may have set a default
+    with child_socket:
         try:
             child = subprocess.Popen(
                 [sys.executable, "-P", "-m", "kvorum.commands.copies"],
-                stdin=theirs.fileno(),
+                stdin=child_socket.fileno(),
                 stdout=subprocess.DEVNULL,
                 env=environment,
                 # Ctrl-C must reach only the program, which needs the member to release its locks.
                 start_new_session=True,
             )
         except OSError:
-            ours.close()
+            parent_socket.close()
             raise
-    return child, ours
+    return child, parent_socket
 
 
-def _send(connection: socket.socket, line: str) -> None:
+def _send_line(connection: socket.socket, line: str) -> None:
     with suppress(OSError):  # the process has just exited
         connection.sendall(f"{line}\n".encode())

@@ -22,7 +22,7 @@ def log_to(logger: logging.Logger | None) -> None:
         raise TypeError(
             f'log_to requires a logger, such as logging.getLogger("kvorum"), not {logger!r}'
         )
-    log.take_over(_LoggingSink(logger) if logger else None)
+    log.redirect_log(_LoggingSink(logger) if logger else None)
 
 
 class _LoggingSink:
@@ -32,20 +32,22 @@ class _LoggingSink:
 
     def write(self, line: bytes, level: str) -> None:
         try:
-            self._forward(line, level)
+            self._forward_to_logger(line, level)
         # The error comes from the program's logger, filters or handlers. The member must continue.
         except Exception:
             self.dropped += 1
 
-    def _forward(self, line: bytes, level: str) -> None:
-        number = _LEVELS.get(level.upper(), logging.CRITICAL)
-        if not self._logger.isEnabledFor(number):
+    def _forward_to_logger(self, line: bytes, level: str) -> None:
+        level_number = _LEVELS.get(level.upper(), logging.CRITICAL)
+        if not self._logger.isEnabledFor(level_number):
             return
         fields = json.loads(line)
         _, _, caller, msg = (fields.pop(name) for name in ("level", "ts", "caller", "msg"))
-        path, _, at = caller.rpartition(":")
+        path, _, line_number = caller.rpartition(":")
         text = f"{msg} {json.dumps(fields, ensure_ascii=False)}" if fields else msg
-        record = logging.LogRecord(self._logger.name, number, path, int(at), text, None, None)
+        record = logging.LogRecord(
+            self._logger.name, level_number, path, int(line_number), text, None, None
+        )
         record.fields = fields
         self._logger.handle(record)
 

@@ -7,49 +7,49 @@ from contextlib import AsyncExitStack, closing
 from typing import TYPE_CHECKING, Final, Self
 
 from kvorum.common.config import ServerConfig
-from kvorum.common.config.logs import configure_log
-from kvorum.common.config.ports import with_ports
-from kvorum.common.failures import counted
-from kvorum.common.forks import NO_FORK, PRIVATE
-from kvorum.common.gotext import size_text
-from kvorum.common.h2.server import GrpcServer, HttpHandler, Method
-from kvorum.common.h2.server.http import WantsSource, refuse_size
+from kvorum.common.config.logs import configure_logging
+from kvorum.common.config.ports import with_bound_ports
+from kvorum.common.failures import make_counting_error_reporter
+from kvorum.common.forks import CLOSE_ON_FORK, FORK_LOCK
+from kvorum.common.gotext import format_byte_size
+from kvorum.common.h2.server import GrpcMethod, GrpcServer, HttpHandler
+from kvorum.common.h2.server.http import RequestPredicate, too_large_response
 from kvorum.common.log import get_logger
 from kvorum.common.net.dialer import Dialer
-from kvorum.common.process import has_interpreter
-from kvorum.common.telemetry import Telemetry
+from kvorum.common.process import can_spawn_python
+from kvorum.common.telemetry import MemberMetrics
 from kvorum.embed import presence
-from kvorum.embed.forks import Claim
-from kvorum.embed.green import refuse_green_threads
-from kvorum.member.api.gateway.lazy import PREFIX, LazyGateway
+from kvorum.embed.forks import ForkGuard
+from kvorum.embed.green import reject_green_threads
+from kvorum.member.api.gateway.lazy import GATEWAY_PREFIX, LazyGateway
 from kvorum.member.api.http.service import HttpService
-from kvorum.member.api.listeners import Bound, Listeners
-from kvorum.member.api.peering import Peering
-from kvorum.member.api.rpc.call_metrics import count_calls, time_calls
+from kvorum.member.api.listeners import BoundSockets, ListenerGroup
+from kvorum.member.api.peering import PeerNetwork
+from kvorum.member.api.rpc.call_metrics import install_call_timers, register_call_metrics
 from kvorum.member.api.rpc.health import HealthService
-from kvorum.member.api.rpc.interceptors import Interceptors
-from kvorum.member.api.rpc.services import build_methods
-from kvorum.member.api.security import Security
-from kvorum.member.api.sizes import client_limits
+from kvorum.member.api.rpc.interceptors import InterceptorChain
+from kvorum.member.api.rpc.services import build_method_table
+from kvorum.member.api.security import TlsManager
+from kvorum.member.api.sizes import build_client_limits
 from kvorum.member.backend import BackendError
-from kvorum.member.backend.errors import LockedError
+from kvorum.member.backend.errors import DatabaseLockedError
 from kvorum.member.backend.mapping import lock_memory
 from kvorum.member.bootstrap.start import bootstrap
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.server.booted import Booted
-from kvorum.member.server.errors import LOST_LOG, DamagedDatabase
-from kvorum.member.server.repair.manifest import is_damage
+from kvorum.member.server.booted import BootState
+from kvorum.member.server.errors import LOG_LOSS_ERRORS, UnusableDatabaseError
+from kvorum.member.server.repair.manifest import is_corruption_error
 from kvorum.member.server.server import Server
 from kvorum.member.server.upkeep.defragment import defragment
 from kvorum.member.wal.errors import WALError
 
 if TYPE_CHECKING:
-    from kvorum.common.net.tls.acceptor import Acceptor
-    from kvorum.member.api.rpc.tracing import Tracing
+    from kvorum.common.net.tls.acceptor import TlsAcceptor
+    from kvorum.member.api.rpc.tracing import RpcTracer
 
-START_ATTEMPTS: Final = 3
+MAX_START_ATTEMPTS: Final = 3
 """How often a start begins again because the member has found damage while it was catching up."""
-_INTERRUPTS: Final = (KeyboardInterrupt, SystemExit)
+_INTERRUPT_ERRORS: Final = (KeyboardInterrupt, SystemExit)
 
 lg = get_logger()
 
@@ -65,35 +65,35 @@ class Member:
 
     def __init__(self, config: ServerConfig) -> None:
         self.config = config
-        self.is_one_process = not has_interpreter()
+        self.runs_sidecar_inline = not can_spawn_python()
         """Whether the dashboard, diagnoses and backups run in this process instead of another
         one."""
-        self.keeps_sidecar = bool(config.backup_to)
+        self.starts_sidecar_eagerly = bool(config.backup_to)
         """Whether the sidecar process is started together with the member, and not when something
         needs it."""
-        self._reset()
+        self._reset_state()
 
-    def _reset(self) -> None:
+    def _reset_state(self) -> None:
         config = self.config
-        self._bound: dict[str, Bound] = {}
+        self._bound: dict[str, BoundSockets] = {}
         """The addresses that were bound, by setting."""
-        self.telemetry = Telemetry(extensive=config.metrics == "extensive")
-        self._report = counted(self.telemetry.server.serving_failures)
+        self.telemetry = MemberMetrics(extensive=config.metrics == "extensive")
+        self._report_error = make_counting_error_reporter(self.telemetry.server.serving_failures)
         self._server: Server | None = None
-        self._clients = Listeners(reuse_port=config.socket_reuse_port)
-        self._peers = Listeners(reuse_port=config.socket_reuse_port)
+        self._client_listeners = ListenerGroup(reuse_port=config.socket_reuse_port)
+        self._peer_listeners = ListenerGroup(reuse_port=config.socket_reuse_port)
         self._health = HealthService()
-        self._security: Security | None = None
+        self._tls: TlsManager | None = None
         self._http: HttpClient | None = None
-        self._interceptors: Interceptors | None = None
-        self._tracing: Tracing | None = None
-        self._takes_upgrade: WantsSource | None = None
-        self._refuse_size = refuse_size
-        self._claim: Claim | None = None
-        self._presence: presence.Presence | None = None
+        self._interceptors: InterceptorChain | None = None
+        self._tracing: RpcTracer | None = None
+        self._accepts_upgrade: RequestPredicate | None = None
+        self._reject_oversized = too_large_response
+        self._fork_guard: ForkGuard | None = None
+        self._data_dir_monitor: presence.DataDirMonitor | None = None
         self._released: asyncio.Future[None] | None = None
-        self._guard: asyncio.Task[None] | None = None
-        self._stopping: asyncio.Task[None] | None = None
+        self._loop_shutdown_task: asyncio.Task[None] | None = None
+        self._stop_task: asyncio.Task[None] | None = None
 
     @property
     def server(self) -> Server:
@@ -104,7 +104,7 @@ class Member:
     @property
     def client_url(self) -> str:
         """The URL at which clients on this machine can reach the member. Valid after `start`."""
-        return str(self.config.listen_client_urls[0].for_neighbours)
+        return str(self.config.listen_client_urls[0].local_url)
 
     @property
     def failure(self) -> BaseException | None:
@@ -121,7 +121,7 @@ class Member:
         """Stop the member, and raise ``failure`` unless the block has raised its own exception."""
         await self.stop()
         if error is not None:
-            note_failure(error, self.failure)
+            add_failure_note(error, self.failure)
         elif self.failure is not None:
             raise self.failure
 
@@ -132,12 +132,14 @@ class Member:
 
         Raises StartError if an address is not available.
         """
-        with NO_FORK:
-            self._claim = self._claim or Claim(lambda: self.config, (self._clients, self._peers))
-            self._bind()
+        with FORK_LOCK:
+            self._fork_guard = self._fork_guard or ForkGuard(
+                lambda: self.config, (self._client_listeners, self._peer_listeners)
+            )
+            self._bind_listeners()
 
-    def _bind(self) -> None:
-        config, clients = self.config, self._clients
+    def _bind_listeners(self) -> None:
+        config, clients = self.config, self._client_listeners
         self._bound = {
             "listen_client_urls": clients.bind(config.listen_client_urls, shared=True),
             "listen_client_http_urls": clients.bind(config.listen_client_http_urls, shared=True),
@@ -145,9 +147,9 @@ class Member:
             # The peers' address comes last. Linux lets two sockets bind the same address as long as
             # neither listens, so a conflict with a client address is only noticed once those
             # sockets are listening.
-            "listen_peer_urls": self._peers.bind(config.listen_peer_urls, listen=False),
+            "listen_peer_urls": self._peer_listeners.bind(config.listen_peer_urls, listen=False),
         }
-        self.config = with_ports(
+        self.config = with_bound_ports(
             config, {name: [url for url, _ in bound] for name, bound in self._bound.items()}
         )
 
@@ -160,174 +162,193 @@ class Member:
         Raises ConfigError, StartError, WALError or BackendError if the member cannot run.
         Everything is closed again in that case.
         """
-        for _ in range(START_ATTEMPTS - 1):
+        for _ in range(MAX_START_ATTEMPTS - 1):
             try:
                 return await self._start()
             except Exception as error:
-                if error is not self.failure or not is_damage(error):
+                if error is not self.failure or not is_corruption_error(error):
                     raise
                 lg.warn("starting again to replace a damaged file", error=str(error))
-                self._reset()
+                self._reset_state()
         return await self._start()
 
     async def _start(self) -> None:
         try:
-            refuse_green_threads()
-            configure_log(self.config)
+            reject_green_threads()
+            configure_logging(self.config)
             if self.config.memory_mlock:
                 lock_memory()
             if self.config.enable_distributed_tracing:
-                from kvorum.member.api.rpc.tracing import Tracing
+                from kvorum.member.api.rpc.tracing import RpcTracer
 
-                self._tracing = Tracing(self.config)
+                self._tracing = RpcTracer(self.config)
             if self.config.backup_to:
-                from kvorum.sidecar.backup.running import BackupSetup
+                from kvorum.sidecar.backup.running import BackupConfig
 
-                BackupSetup.read(self.config)  # invalid settings prevent the start
+                BackupConfig.from_server_config(self.config)  # invalid settings prevent the start
             # Bind the addresses before touching anything else, because they are the most common
             # mistake.
             if not self._bound:
                 self.bind()
             config, bound = self.config, self._bound
-            security = self._security = Security(config)
+            tls = self._tls = TlsManager(config)
             self._http = HttpClient(
-                Dialer(security.dialing, source=config.local_address, opened=PRIVATE.add)
+                Dialer(
+                    tls.dial_credentials, source=config.local_address, on_socket=CLOSE_ON_FORK.add
+                )
             )
-            await self._open_or_recover(bound["listen_peer_urls"], security.peers)
+            await self._open_or_repair(bound["listen_peer_urls"], tls.peer_acceptor)
             http = HttpService(self.server, self.telemetry)
             # This comes before the member is ready, as in etcd: a supervisor must see that a member
             # that is waiting for a majority is alive.
-            await self._serve(
+            await self._serve_clients(
                 bound["listen_metrics_urls"],
                 {},
                 http.handle_metrics,
                 traffic="metrics",
-                acceptor=security.metrics,
+                acceptor=tls.metrics_acceptor,
             )
-            await self._until_ready()
-            methods = self._make_methods(http)
-            plain, acceptor = bound["listen_client_http_urls"], security.clients
-            await self._serve(
+            await self._wait_until_ready()
+            methods = self._build_rpc_methods(http)
+            http_only, acceptor = bound["listen_client_http_urls"], tls.client_acceptor
+            await self._serve_clients(
                 bound["listen_client_urls"],
                 methods,
-                None if plain else http.handle,
-                traffic="grpc" if plain else "grpc+http",
+                None if http_only else http.handle,
+                traffic="grpc" if http_only else "grpc+http",
                 acceptor=acceptor,
             )
-            await self._serve(plain, {}, http.handle, traffic="http", acceptor=acceptor)
-            self._begin_serving()
-        except BaseException as why:
+            await self._serve_clients(http_only, {}, http.handle, traffic="http", acceptor=acceptor)
+            self._mark_serving()
+        except BaseException as start_error:
             try:
                 await self.stop()
             except (WALError, BackendError) as error:
                 lg.warn("failed to stop after a failed start", error=error)
-            raise why
+            raise start_error
 
-    def _begin_serving(self) -> None:
+    def _mark_serving(self) -> None:
         self._health.set_serving(True)
         self._released = asyncio.get_running_loop().create_future()
-        self._guard = asyncio.ensure_future(self._stop_with_the_loop(self._released))
-        if self.keeps_sidecar:
-            self.server.sidecar.keep()
+        self._loop_shutdown_task = asyncio.ensure_future(
+            self._stop_on_loop_shutdown(self._released)
+        )
+        if self.starts_sidecar_eagerly:
+            self.server.sidecar.keep_running()
 
-    def _make_methods(self, http: HttpService) -> dict[str, Method]:
+    def _build_rpc_methods(self, http: HttpService) -> dict[str, GrpcMethod]:
         """Create the methods for clients, with everything that tracks their calls, and add the JSON
         gateway to ``http``."""
         config = self.config
-        methods = build_methods(self.server, self._health)
+        methods = build_method_table(self.server, self._health)
         operations = self.server.state.store.operations
-        gateway = LazyGateway(self.server, methods, self._report)
+        gateway = LazyGateway(self.server, methods, self._report_error)
         if config.enable_grpc_gateway:
-            http.mount(PREFIX, gateway.handle)
-            self._takes_upgrade = gateway.takes_upgrade
-            self._refuse_size = gateway.refuse_size
-        count_calls(
+            http.mount(GATEWAY_PREFIX, gateway.handle)
+            self._accepts_upgrade = gateway.accepts_upgrade
+            self._reject_oversized = gateway.reject_oversized_body
+        register_call_metrics(
             self.telemetry,
             methods,
-            (self._clients.message_bytes, gateway.message_bytes),
+            (self._client_listeners.get_traffic_bytes, gateway.get_traffic_bytes),
             operations,
         )
-        time_calls(config, self.telemetry.grpc, methods)
-        self.server.reporter.calls.follow(methods)
+        install_call_timers(config, self.telemetry.grpc, methods)
+        self.server.reporter.calls.start_sampling(methods)
         if self._tracing is not None:
             # The gate wraps the handlers, so it must come after everything else that does.
-            self._tracing.follow(methods)
-        self._interceptors = Interceptors(self.server, methods)
+            self._tracing.instrument_methods(methods)
+        self._interceptors = InterceptorChain(self.server, methods)
         self._interceptors.start()
         return methods
 
-    async def _open_or_recover(self, peers: Bound, acceptor: Acceptor | None) -> None:
+    async def _open_or_repair(self, peers: BoundSockets, acceptor: TlsAcceptor | None) -> None:
         """Open the files and start the server. Replace damaged files with the help of the other
         members."""
         http = self._http
         assert http is not None
 
-        async def open_with(config: ServerConfig) -> None:
+        async def open_with_config(config: ServerConfig) -> None:
             self.config = config
-            await self._open(http, peers, acceptor)
+            await self._bootstrap_and_start_server(http, peers, acceptor)
 
         try:
-            await open_with(self.config)
-        except (DamagedDatabase, *LOST_LOG) as damage:
+            await open_with_config(self.config)
+        except (UnusableDatabaseError, *LOG_LOSS_ERRORS) as error:
             from kvorum.member.server.repair.startup import repair_and_open
 
-            await repair_and_open(self.config, http, open_with, damage)
+            await repair_and_open(self.config, http, open_with_config, error)
 
-    async def _open(self, http: HttpClient, peers: Bound, acceptor: Acceptor | None) -> None:
-        before = self._server
+    async def _bootstrap_and_start_server(
+        self, http: HttpClient, peers: BoundSockets, acceptor: TlsAcceptor | None
+    ) -> None:
+        previous_server = self._server
         try:
-            booted = await bootstrap(self.config, asyncio.get_running_loop(), http)
-        except LockedError:
-            if self._claim is not None and self._claim.has_rival():
-                raise LockedError(
+            boot_state = await bootstrap(self.config, asyncio.get_running_loop(), http)
+        except DatabaseLockedError:
+            if self._fork_guard is not None and self._fork_guard.has_directory_conflict():
+                raise DatabaseLockedError(
                     f"another member in this program is using {self.config.data_dir}: stop it"
                     " first, or choose a different data_dir"
                 ) from None
             raise
         try:
-            await self._start_server(booted, http, peers, acceptor)
+            await self._start_server(boot_state, http, peers, acceptor)
         except BaseException:
-            if self._server is before:  # otherwise, the new server owns the files
-                with closing(booted.backend):
-                    booted.wal.close()
+            if self._server is previous_server:  # otherwise, the new server owns the files
+                with closing(boot_state.backend):
+                    boot_state.wal.close()
             raise
 
     async def _start_server(
-        self, booted: Booted, http: HttpClient, peers: Bound, acceptor: Acceptor | None
+        self,
+        boot_state: BootState,
+        http: HttpClient,
+        peers: BoundSockets,
+        acceptor: TlsAcceptor | None,
     ) -> None:
         """Start the server. Other members can connect before consensus starts, because it may need
         to hear from them."""
-        peering = Peering(self.config, booted, http, self.telemetry)
+        peer_network = PeerNetwork(self.config, boot_state, http, self.telemetry)
         self._server = Server(
-            self.config, self.telemetry, booted, make_transport=peering.connect, http=http
+            self.config,
+            self.telemetry,
+            boot_state,
+            make_transport=peer_network.create_transport,
+            http=http,
         )
-        await self._server.check_log()
-        if self.is_one_process:
-            from kvorum.sidecar.inline import Inline
+        await self._server.check_log_with_peers()
+        if self.runs_sidecar_inline:
+            from kvorum.sidecar.inline import InProcessSidecarLauncher
 
-            self._server.sidecar.launch = Inline(self._server.state.store)
+            self._server.sidecar.launch = InProcessSidecarLauncher(self._server.state.store)
         if self.config.bootstrap_defrag_threshold_megabytes:
-            await _defragment(self._server, self.config.bootstrap_defrag_threshold_megabytes << 20)
-        if booted.applied and self.config.feature_gates.enabled("InitialCorruptCheck"):
+            await _defragment_at_startup(
+                self._server, self.config.bootstrap_defrag_threshold_megabytes << 20
+            )
+        if boot_state.applied and self.config.feature_gates.is_enabled("InitialCorruptCheck"):
             await self._server.corruption.initial_check()
-        await peering.listen(self._server, self._peers, peers, acceptor)
+        await peer_network.listen(self._server, self._peer_listeners, peers, acceptor)
         self._server.start()
-        self._presence = presence.Presence(self.config, booted.backend)
-        self._server.tasks.spawn(self._watch_files(self._presence))
+        self._data_dir_monitor = presence.DataDirMonitor(self.config, boot_state.backend)
+        self._server.tasks.spawn(self._monitor_data_dir(self._data_dir_monitor))
 
-    async def _watch_files(self, files: presence.Presence) -> None:
+    async def _monitor_data_dir(self, monitor: presence.DataDirMonitor) -> None:
         # The check runs in a thread, because it blocks if the disk hangs.
-        loss = None
-        while loss is None:
-            await asyncio.sleep(presence.INTERVAL)
-            loss = await asyncio.to_thread(files.loss)
-        self.server.reactions.failed(loss)
+        error = None
+        while error is None:
+            await asyncio.sleep(presence.CHECK_INTERVAL_SECONDS)
+            error = await asyncio.to_thread(monitor.detect_data_loss)
+        self.server.events.on_fatal_error(error)
 
-    def _check_files(self) -> None:
-        if self._presence is not None and (loss := self._presence.loss()) is not None:
-            self.server.reactions.failed(loss)
+    def _check_data_dir(self) -> None:
+        if (
+            self._data_dir_monitor is not None
+            and (error := self._data_dir_monitor.detect_data_loss()) is not None
+        ):
+            self.server.events.on_fatal_error(error)
 
-    async def _until_ready(self) -> None:
+    async def _wait_until_ready(self) -> None:
         ready = asyncio.ensure_future(self.server.ready.wait())
         failure = self.server.failure
         # Otherwise, this would wait forever for a member that fails while it starts.
@@ -339,14 +360,14 @@ class Member:
             raise failure.result()
         lg.info("ready to serve client requests")
 
-    async def _serve(
+    async def _serve_clients(
         self,
-        bound: Bound,
-        methods: dict[str, Method],
+        bound: BoundSockets,
+        methods: dict[str, GrpcMethod],
         http: HttpHandler | None,
         *,
         traffic: str,
-        acceptor: Acceptor | None,
+        acceptor: TlsAcceptor | None,
     ) -> None:
         """Serve on these addresses. As in etcd, HTTP/2 without TLS is only for gRPC."""
         if not bound:
@@ -354,20 +375,20 @@ class Member:
         server = GrpcServer(
             methods,
             http,
-            client_limits(self.config),
-            report=self._report,
-            takes_upgrade=self._takes_upgrade,
-            refuse_size=self._refuse_size,
+            build_client_limits(self.config),
+            report=self._report_error,
+            accepts_upgrade=self._accepts_upgrade,
+            too_large_handler=self._reject_oversized,
             http_over_h2c=False,
             budget=self.server.budget,
         )
-        self.server.consensus.raft.followed_by.append(server.arm)
-        await self._clients.serve(bound, server, acceptor=acceptor)
+        self.server.consensus.raft.wake_listeners.append(server.schedule_flush)
+        await self._client_listeners.serve(bound, server, acceptor=acceptor)
         for url, _ in bound:
-            how = "securely" if url.is_tls else "insecurely"
+            mode = "securely" if url.is_tls else "insecurely"
             # Without TLS, others on the network can read the traffic, which deserves a warning.
             log = lg.info if url.is_tls or url.is_local else lg.warn
-            log(f"serving client traffic {how}", traffic=traffic, address=str(url))
+            log(f"serving client traffic {mode}", traffic=traffic, address=str(url))
 
     async def stop(self) -> None:
         """Give running calls a moment to finish, write everything to disk, and stop.
@@ -378,26 +399,26 @@ class Member:
         Raises WALError or BackendError if something could not be written to disk. Everything is
         closed nevertheless.
         """
-        if self._claim is not None and self._claim.is_inherited:
+        if self._fork_guard is not None and self._fork_guard.is_inherited:
             return
         cancelled = None
         while True:
-            if self._stopping is None or self._stopping.done():
-                self._stopping = asyncio.ensure_future(self._stop())
-            stopping = self._stopping
-            while not stopping.done():
+            if self._stop_task is None or self._stop_task.done():
+                self._stop_task = asyncio.ensure_future(self._stop())
+            stop_task = self._stop_task
+            while not stop_task.done():
                 try:
-                    await asyncio.wait((stopping,))
+                    await asyncio.wait((stop_task,))
                 except asyncio.CancelledError as error:
                     cancelled = error
             # Try again if the task itself was interrupted, which happens when the loop shuts down.
-            if not (stopping.cancelled() or isinstance(stopping.exception(), _INTERRUPTS)):
+            if not (stop_task.cancelled() or isinstance(stop_task.exception(), _INTERRUPT_ERRORS)):
                 break
-        stopping.result()
+        stop_task.result()
         if cancelled is not None:
             raise cancelled
 
-    async def _stop_with_the_loop(self, released: asyncio.Future[None]) -> None:
+    async def _stop_on_loop_shutdown(self, released: asyncio.Future[None]) -> None:
         """Stop the member if the event loop shuts down first, which cancels all tasks.
 
         A second Ctrl-C causes this, and may have interrupted the member in the middle of a change.
@@ -406,15 +427,15 @@ class Member:
         try:
             await released
         except asyncio.CancelledError:
-            if self._claim is not None and not self._claim.is_inherited:
-                self.server.reactions.failed(RuntimeError("the event loop is shutting down"))
+            if self._fork_guard is not None and not self._fork_guard.is_inherited:
+                self.server.events.on_fatal_error(RuntimeError("the event loop is shutting down"))
                 await self.stop()
             raise
 
     async def _stop(self) -> None:
         self._health.set_serving(False)
-        self._check_files()
-        self._presence = None
+        self._check_data_dir()
+        self._data_dir_monitor = None
         if self._interceptors is not None:
             self._interceptors.close()
         lg.info("closing etcd server", name=self.config.name, data_dir=self.config.data_dir)
@@ -422,46 +443,46 @@ class Member:
         # The stack runs its functions from last to first, even if one of them raises an error. So
         # clients' calls finish first, then the server stops, and finally the connections to other
         # members are closed.
-        async with AsyncExitStack() as steps:
-            steps.push_async_callback(self._release)
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(self._release_fork_guard)
             if self._tracing is not None:
-                steps.push_async_callback(asyncio.to_thread, self._tracing.close)
-            if self._security is not None:
-                steps.callback(self._security.close)
-            steps.callback(self._clients.close)
+                stack.push_async_callback(asyncio.to_thread, self._tracing.close)
+            if self._tls is not None:
+                stack.callback(self._tls.close)
+            stack.callback(self._client_listeners.close)
             if self._http is not None:
-                steps.push_async_callback(self._http.close)
-            steps.callback(self._peers.close)
-            steps.push_async_callback(self._peers.drain)
+                stack.push_async_callback(self._http.close)
+            stack.callback(self._peer_listeners.close)
+            stack.push_async_callback(self._peer_listeners.drain)
             if self._server is not None:
-                steps.push_async_callback(self._server.stop)
-            steps.push_async_callback(self._clients.drain)
+                stack.push_async_callback(self._server.stop)
+            stack.push_async_callback(self._client_listeners.drain)
         lg.info("closed etcd server", name=self.config.name, data_dir=self.config.data_dir)
 
-    async def _release(self) -> None:
-        claim, self._claim = self._claim, None
+    async def _release_fork_guard(self) -> None:
+        guard, self._fork_guard = self._fork_guard, None
         if self._released is not None and not self._released.done():
             self._released.set_result(None)
-        if claim is not None:
-            await claim.release()
+        if guard is not None:
+            await guard.release()
 
-    async def abdicate(self) -> None:
+    async def step_down(self) -> None:
         """After `wait_fatal` has returned, disconnect all clients and hand over leadership."""
-        self._clients.close()
-        await self.server.abdicate()
+        self._client_listeners.close()
+        await self.server.transfer_leadership_after_failure()
 
     async def wait_fatal(self) -> BaseException:
         """Wait until the member fails while running, and return the error."""
         return await asyncio.shield(self.server.failure)
 
 
-def note_failure(error: BaseException, failure: BaseException | None) -> None:
+def add_failure_note(error: BaseException, failure: BaseException | None) -> None:
     """Add a member's failure to the traceback of another error, which it has probably caused."""
     if failure is not None and failure is not error:
         error.add_note(f"The embedded member has failed: {type(failure).__name__}: {failure}")
 
 
-async def _defragment(server: Server, threshold: int) -> None:
+async def _defragment_at_startup(server: Server, threshold: int) -> None:
     """Defragment the database before clients can connect, if that frees at least ``threshold``
     bytes."""
     size, used = server.state.backend.size(), server.state.backend.size_in_use()
@@ -471,9 +492,9 @@ async def _defragment(server: Server, threshold: int) -> None:
     lg.info(
         "Skipping defragmentation",
         current_db_size_bytes=size,
-        current_db_size=size_text(size),
+        current_db_size=format_byte_size(size),
         current_db_size_in_use_bytes=used,
-        current_db_size_in_use=size_text(used),
+        current_db_size_in_use=format_byte_size(used),
         bootstrap_defrag_threshold_bytes=threshold,
-        bootstrap_defrag_threshold=size_text(threshold),
+        bootstrap_defrag_threshold=format_byte_size(threshold),
     )

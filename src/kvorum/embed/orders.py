@@ -9,14 +9,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, NamedTuple
 
-SOCKET: Final = "join.sock"
+JOIN_SOCKET_NAME: Final = "join.sock"
 """The Unix socket in the data directory through which further programs share the member."""
-STARTING: Final = "the member's process is starting"
-STOP_SECONDS: Final = 8.0
+STARTING_MESSAGE: Final = "the member's process is starting"
+STOP_TIMEOUT_SECONDS: Final = 8.0
 """How long a member may take to stop before its process is ended anyway."""
 
 
-class JoinOrders(NamedTuple):
+class JoinOptions(NamedTuple):
     """The arguments of `kvorum.embed.join`."""
 
     copies: list[str]
@@ -29,7 +29,7 @@ class JoinOrders(NamedTuple):
     create: bool
     handover: float = 20.0
     """How long a member that leaves waits for its successor, in seconds. Together with
-    `STOP_SECONDS`, this is less than the 30 seconds that Kubernetes allows by default."""
+    `STOP_TIMEOUT_SECONDS`, this is less than the 30 seconds that Kubernetes allows by default."""
     cluster: str = ""
     """The token of the cluster that an earlier process of this program belonged to. Unlike the data
     directory, it cannot be deleted, so the program never continues with a different cluster."""
@@ -42,7 +42,7 @@ class JoinOrders(NamedTuple):
         return f"<JoinOrders for {self.data_dir}>"
 
 
-def pid_namespace() -> str:
+def get_pid_namespace() -> str:
     """Return the name of the namespace in which this process's ID is valid; empty if the system has
     none. Containers can share a data directory, but not their process IDs."""
     try:
@@ -52,25 +52,25 @@ def pid_namespace() -> str:
 
 
 @contextmanager
-def socket_path(data_dir: str) -> Iterator[str]:
-    """Provide a path for the directory's `SOCKET`. Such paths are limited to about 100 bytes, which
+def short_socket_path(data_dir: str) -> Iterator[str]:
+    """Provide a path for the directory's `JOIN_SOCKET_NAME`. Such paths are limited to about 100 bytes, which
     is avoided on Linux. Raises OSError."""
-    descriptor = os.open(data_dir, os.O_RDONLY)
+    fd = os.open(data_dir, os.O_RDONLY)
     try:
-        short = f"/proc/self/fd/{descriptor}"
-        is_usable = sys.platform == "linux" and os.path.exists(short)
-        yield os.path.join(short if is_usable else data_dir, SOCKET)
+        short_path = f"/proc/self/fd/{fd}"
+        is_usable = sys.platform == "linux" and os.path.exists(short_path)
+        yield os.path.join(short_path if is_usable else data_dir, JOIN_SOCKET_NAME)
     finally:
-        os.close(descriptor)
+        os.close(fd)
 
 
-def connect_to_member(data_dir: str) -> socket.socket | None:
+def connect_to_member_process(data_dir: str) -> socket.socket | None:
     """Connect to the process that runs the member of this directory; None if there is none, or if
     it is stopping."""
     connection = socket.socket(socket.AF_UNIX)
     connection.settimeout(None)  # the program may have set a default
     try:
-        with socket_path(data_dir) as path:
+        with short_socket_path(data_dir) as path:
             connection.connect(path)
     except OSError:
         connection.close()

@@ -10,14 +10,14 @@ import os
 from typing import Final
 
 from kvorum.common.config import ServerConfig
-from kvorum.common.config.paths import absolute
-from kvorum.member.backend import FILE_NAME, Backend
+from kvorum.common.config.paths import make_path_absolute
+from kvorum.member.backend import DB_FILE_NAME, Backend
 
-INTERVAL: Final = 1.0
+CHECK_INTERVAL_SECONDS: Final = 1.0
 """Seconds between two checks."""
 
 
-class Presence:
+class DataDirMonitor:
     """Remembers the directories of a member that has opened its files. Raises OSError.
 
     Defragmentation, snapshots and repairs rename a new database over the old one, so its path
@@ -26,14 +26,16 @@ class Presence:
 
     def __init__(self, config: ServerConfig, backend: Backend) -> None:
         self._backend = backend
-        self._database = absolute(os.path.join(config.snap_dir, FILE_NAME))
-        self._log = absolute(config.wal_path)
-        self._seen = {path: os.stat(path) for path in (os.path.dirname(self._database), self._log)}
+        self._db_path = make_path_absolute(os.path.join(config.snap_dir, DB_FILE_NAME))
+        self._wal_dir = make_path_absolute(config.wal_path)
+        self._last_stats = {
+            path: os.stat(path) for path in (os.path.dirname(self._db_path), self._wal_dir)
+        }
 
-    def loss(self) -> FileNotFoundError | None:
+    def detect_data_loss(self) -> FileNotFoundError | None:
         """Return the error with which the member must stop; None if its files still exist."""
         try:
-            missing = self._missing()
+            missing = self._find_missing_path()
         except (FileNotFoundError, NotADirectoryError) as error:
             missing = error.filename
         except OSError:  # for example, too many open files, which says nothing about these
@@ -45,14 +47,14 @@ class Presence:
             " not find its data"
         )
 
-    def _missing(self) -> str:
-        for path, before in self._seen.items():
-            now = os.stat(path)
-            if not os.path.samestat(now, before):
+    def _find_missing_path(self) -> str:
+        for path, previous in self._last_stats.items():
+            current = os.stat(path)
+            if not os.path.samestat(current, previous):
                 return path
             # Unlike `stat`, listing a directory may have to wait for the disk, so do it rarely.
-            is_changed_log = path == self._log and now.st_mtime_ns != before.st_mtime_ns
-            if is_changed_log and not any(name.endswith(".wal") for name in os.listdir(path)):
+            is_wal_changed = path == self._wal_dir and current.st_mtime_ns != previous.st_mtime_ns
+            if is_wal_changed and not any(name.endswith(".wal") for name in os.listdir(path)):
                 return f"the log in {path}"
-            self._seen[path] = now
-        return self._database if self._backend.was_replaced(self._database) else ""
+            self._last_stats[path] = current
+        return self._db_path if self._backend.was_file_replaced(self._db_path) else ""

@@ -8,35 +8,35 @@ from typing import Any, TypeAlias
 from kvorum.client import AsyncClient, Client
 from kvorum.client.blocking.transport import Transport
 
-Servers: TypeAlias = "str | Client[Any] | AsyncClient[Any] | None"
+UrlOrClient: TypeAlias = "str | Client[Any] | AsyncClient[Any] | None"
 """A URL or a client. If it is empty or None, the environment variables apply."""
 
 
-def connect(servers: Servers, prefix: str) -> Client:
-    """Return a new client for the keys with `prefix`, which follows any prefix in `servers`.
+def connect_with_prefix(target: UrlOrClient, prefix: str) -> Client:
+    """Return a new client for the keys with `prefix`, which follows any prefix in `target`.
 
     It shares the servers and credentials of a given client, but has its own connections, so closing
     it does not affect the program. Raises the errors of `Client`.
     """
-    if not isinstance(servers, Client | AsyncClient):
-        return (Client(servers) if servers not in (None, "") else Client()).namespace(prefix)
+    if not isinstance(target, Client | AsyncClient):
+        return (Client(target) if target not in (None, "") else Client()).namespace(prefix)
     client: Client = Client.__new__(Client)
-    client._view = servers._view.changed(model=bytes, serializable=False)
+    client._view = target._view.replace(model=bytes, serializable=False)
     client._transport = Transport(client._view.session)
     return client.namespace(prefix)
 
 
-def check_json(value: object, *, allow_tuples: bool = False) -> None:
+def check_json_round_trip(value: object, *, allow_tuples: bool = False) -> None:
     """Raise TypeError unless `value` is the same after being stored as JSON, including its types.
     With `allow_tuples`, tuples may become lists."""
     if type(value) is dict:
         for key, item in value.items():
             if type(key) is not str:
                 raise TypeError(f"the key {key!r} is not a plain string")
-            check_json(item, allow_tuples=allow_tuples)
+            check_json_round_trip(item, allow_tuples=allow_tuples)
     elif type(value) is list or (type(value) is tuple and allow_tuples):
         for item in value:
-            check_json(item, allow_tuples=allow_tuples)
+            check_json_round_trip(item, allow_tuples=allow_tuples)
     elif type(value) is float and not math.isfinite(value):
         raise TypeError(f"JSON has no {value}")
     elif type(value) not in (str, int, float, bool, type(None)):

@@ -21,39 +21,39 @@ from celery import Task, beat, schedules
 from celery.exceptions import Ignore, Reject
 
 from kvorum.client import Client, Delete, Get, Key, Lock, Mirror, Put
-from kvorum.client.errors import Error, Lost, OutcomeUnknown, Unavailable
-from kvorum.integrations._shared import check_json, connect
+from kvorum.client.errors import Error, LeaseLost, OutcomeUnknown, Unavailable
+from kvorum.integrations._shared import check_json_round_trip, connect_with_prefix
 
 log = logging.getLogger(__name__)
 
-_DAY: Final = 86_400
+_DAY_SECONDS: Final = 86_400
 _NEVER: Final = 2**62
-_CRON: Final = ("minute", "hour", "day_of_week", "day_of_month", "month_of_year")
-_KINDS: Final = ("entries", "disabled", "runs")
-_POLL_MS: Final = 5000
+_CRON_FIELDS: Final = ("minute", "hour", "day_of_week", "day_of_month", "month_of_year")
+_KEY_KINDS: Final = ("entries", "disabled", "runs")
+_MAX_POLL_MS: Final = 5000
 """The longest time between two calls of a custom schedule's ``is_due``."""
 _MAX_BACKOFF_SECONDS: Final = 600
 _UNUSED_HOOKS: Final = ("apply_entry", "is_due", "populate_heap", "reserve")
 """Methods of Celery's scheduler that this one never calls."""
 
 
-def _connect(app: Any) -> Client:
-    return connect(app.conf.get("kvorum_url"), "celery/")
+def _create_client(app: Any) -> Client:
+    return connect_with_prefix(app.conf.get("kvorum_url"), "celery/")
 
 
-def _ttl(app: Any) -> int:
+def _get_ttl_setting(app: Any) -> int:
     value = app.conf.get("kvorum_ttl", 10)  # text, if it comes from an environment variable
     if not str(value).isdigit() or not int(value):
         raise ValueError(f"kvorum_ttl must be a positive whole number of seconds, not {value!r}")
     return int(value)
 
 
-def _now() -> int:
+def _now_ms() -> int:
     """All times are whole milliseconds since 1970, so that every machine computes the same."""
     return time.time_ns() // 1_000_000
 
 
-def _is_predictable(schedule: Any) -> bool:
+def _is_schedule_predictable(schedule: Any) -> bool:
     """Whether the due times can be computed in advance. Subclasses and other clocks can change them
     in any way, so those schedules must be asked, as Celery's own scheduler does."""
     is_builtin = type(schedule) in (schedules.schedule, schedules.crontab, schedules.solar)
@@ -61,13 +61,13 @@ def _is_predictable(schedule: Any) -> bool:
     return is_builtin and not is_patched and schedule.nowfun is None
 
 
-def _encode(schedule: Any) -> Any:
+def _encode_schedule(schedule: Any) -> Any:
     if type(schedule) is schedules.crontab:
-        return {field: sorted(getattr(schedule, field)) for field in _CRON}
+        return {field: sorted(getattr(schedule, field)) for field in _CRON_FIELDS}
     return schedule.seconds if type(schedule) is schedules.schedule else None
 
 
-def _decode(text: str | bytes) -> dict[str, Any]:
+def _decode_entry(text: str | bytes) -> dict[str, Any]:
     entry = dict(json.loads(text))
     if isinstance(entry["schedule"], dict):
         entry["schedule"] = schedules.crontab(**entry["schedule"])
@@ -79,18 +79,18 @@ class Entries(MutableMapping[str, dict[str, Any]]):
     """The entries in the store, in the format of ``beat_schedule``. Changes apply immediately."""
 
     def __init__(self, app: Any) -> None:
-        self._app, self._db = app, _connect(app)
+        self._app, self._db = app, _create_client(app)
 
     def __setitem__(self, name: str, value: dict[str, Any]) -> None:
         entry = beat.ScheduleEntry(name, app=self._app, **value)
-        plan = _Plan(entry)
-        schedule = _encode(entry.schedule)
+        plan = _RunPlan(entry)
+        schedule = _encode_schedule(entry.schedule)
         if not schedule or plan.is_polled or getattr(entry.schedule, "relative", False):
             raise ValueError(
                 f"only plain intervals and crontabs can be stored, not {entry.schedule} of the"
                 f" class {type(entry.schedule).__name__}: put this entry into beat_schedule"
             )
-        plan.check()
+        plan.validate_schedule()
         stored = {field: getattr(entry, field) for field in ("task", "args", "kwargs", "options")}
         stored |= {"schedule": schedule, "since": entry.last_run_at.timestamp()}
         if not isinstance(entry.args, list | tuple):
@@ -99,16 +99,16 @@ class Entries(MutableMapping[str, dict[str, Any]]):
         default = task.serializer if task else self._app.conf.task_serializer
         is_json = entry.options.get("serializer", default) == "json"
         try:
-            check_json([*entry.args, dict(entry.kwargs)], allow_tuples=is_json)
+            check_json_round_trip([*entry.args, dict(entry.kwargs)], allow_tuples=is_json)
         except TypeError as error:
             raise TypeError(f"the arguments of {name!r} cannot be stored: {error}") from None
         self._db.put(f"beat/entries/{name}", json.dumps(stored), retry=True)
 
     def __getitem__(self, name: str) -> dict[str, Any]:
-        if (found := self._db.get(f"beat/entries/{name}")) is None:
+        if (stored := self._db.get(f"beat/entries/{name}")) is None:
             raise KeyError(name)
         try:
-            entry = _decode(found.value)
+            entry = _decode_entry(stored.value)
         except Exception as error:
             raise ValueError(f"the stored entry {name!r} is invalid: {error!r}") from None
         del entry["last_run_at"]
@@ -124,7 +124,7 @@ class Entries(MutableMapping[str, dict[str, Any]]):
     def __delitem__(self, name: str) -> None:
         if not self._db.get(f"beat/entries/{name}"):
             raise KeyError(name)
-        self._db.commit(*(Delete(f"beat/{kind}/{name}") for kind in _KINDS), retry=True)
+        self._db.commit(*(Delete(f"beat/{kind}/{name}") for kind in _KEY_KINDS), retry=True)
 
     def __iter__(self) -> Iterator[str]:
         return (entry.key for entry in self._db.namespace("beat/entries/").range())
@@ -148,11 +148,11 @@ class Entries(MutableMapping[str, dict[str, Any]]):
         self._db.close()
 
 
-class _Plan:
+class _RunPlan:
     """When an entry is due. This depends only on the entry and on its last recorded run, unless
     the schedule `is_polled`."""
 
-    last = wake = 0
+    last_run_at = wake_at = 0
     pending = 0
     """When a polled at-least-once schedule said that it was due, until that run is sent."""
     guards: list[Any]
@@ -160,7 +160,7 @@ class _Plan:
     def __init__(self, entry: Any) -> None:
         self.entry, self.options = entry, dict(entry.options)
         self.at_least_once = self.options.pop("at_least_once", False)
-        catch_up = self.options.pop("catch_up", _DAY if self.at_least_once else 0)
+        catch_up = self.options.pop("catch_up", _DAY_SECONDS if self.at_least_once else 0)
         if not isinstance(catch_up, int | float) or catch_up < 0:
             raise ValueError(f"catch_up of {entry.name!r} must be seconds, not {catch_up!r}")
         if self.at_least_once not in (True, False):
@@ -168,12 +168,12 @@ class _Plan:
         self.catch_up = int(1000 * catch_up)
         if not entry.task or not isinstance(entry.schedule, schedules.BaseSchedule):
             raise ValueError(f"entry {entry.name!r} needs a task and a schedule")
-        self.is_polled = not _is_predictable(entry.schedule)
+        self.is_polled = not _is_schedule_predictable(entry.schedule)
         self._reject_unusable_options()
         zone = entry.schedule.now().tzinfo
         name = self.options.pop("timezone", getattr(zone, "zone", None))  # pytz has a `zone`
         self.zone = ZoneInfo(name) if name else zone
-        self.rule, self.deadline = _encode(entry.schedule), _NEVER
+        self.rule, self.deadline = _encode_schedule(entry.schedule), _NEVER
         if self.is_polled:
             self.rule = f"is_due of {type(entry.schedule).__name__}"
         elif isinstance(self.rule, dict):
@@ -199,73 +199,86 @@ class _Plan:
         if type(entry).is_due is not beat.ScheduleEntry.is_due:
             raise ValueError(f"override is_due in the schedule of {entry.name!r}, not in its entry")
 
-    def check(self) -> None:
+    def validate_schedule(self) -> None:
         """Raise an exception if the schedule does not work."""
         if self.is_polled:
             self.entry.is_due()
         else:
-            self.after(_now())
+            self.next_due_after(_now_ms())
 
-    def poll(self) -> bool:
-        """Ask the schedule whether it is due, and set `wake` to when it wants to be asked again."""
-        schedule, elapsed = self.entry.schedule, timedelta(seconds=time.time() - self.last / 1000)
+    def poll_schedule(self) -> bool:
+        """Ask the schedule whether it is due, and set `wake_at` to when it wants to be asked again."""
+        schedule, elapsed = (
+            self.entry.schedule,
+            timedelta(seconds=time.time() - self.last_run_at / 1000),
+        )
         now = schedule.now()  # its clock may differ from the system's
         last = (
             (now.astimezone(UTC) - elapsed).astimezone(now.tzinfo) if now.tzinfo else now - elapsed
         )
         is_due, seconds = schedule.is_due(last)
-        wait = round(1000 * seconds) if isinstance(seconds, int | float) else _POLL_MS
-        self.wake = _now() + max(min(wait, _POLL_MS), 1)
+        wait = round(1000 * seconds) if isinstance(seconds, int | float) else _MAX_POLL_MS
+        self.wake_at = _now_ms() + max(min(wait, _MAX_POLL_MS), 1)
         return bool(is_due)
 
-    def after(self, moment: int) -> int:
-        """Return the first due time after `moment`, or for a polled schedule, when to ask it."""
+    def next_due_after(self, time_ms: int) -> int:
+        """Return the first due time after `time_ms`, or for a polled schedule, when to ask it."""
         schedule = self.entry.schedule
         if self.is_polled:
             return 0
         if isinstance(self.rule, dict):
-            return self._cron(moment / 1000)
+            return self._find_next_cron_time(time_ms / 1000)
         if isinstance(self.rule, float) and not (schedule.relative and self.rule >= 60):
-            every: int = round(self.rule * 1000)
-            return moment + every - (moment - self.last) % every
+            interval: int = round(self.rule * 1000)
+            return time_ms + interval - (time_ms - self.last_run_at) % interval
         # Ask other schedules with a stopped clock, and late enough not to get the same event.
-        then = datetime.fromtimestamp(moment // 1000 + 1, self.zone)
-        stopped = object.__new__(type(schedule))
-        vars(stopped).update(vars(schedule), nowfun=lambda: then)
-        left = stopped.remaining_estimate(then)
-        return _NEVER if left is None else 1000 * round(then.timestamp() + left.total_seconds())
+        frozen_time = datetime.fromtimestamp(time_ms // 1000 + 1, self.zone)
+        frozen = object.__new__(type(schedule))
+        vars(frozen).update(vars(schedule), nowfun=lambda: frozen_time)
+        remaining = frozen.remaining_estimate(frozen_time)
+        return (
+            _NEVER
+            if remaining is None
+            else 1000 * round(frozen_time.timestamp() + remaining.total_seconds())
+        )
 
-    def _cron(self, moment: float) -> int:
-        cron, best = self.entry.schedule, _NEVER
+    def _find_next_cron_time(self, timestamp: float) -> int:
+        cron, earliest = self.entry.schedule, _NEVER
         # Clocks jump by up to 2 hours. Within 40 years, every date falls on every weekday.
-        wall = datetime.fromtimestamp(moment - 7200, self.zone).replace(second=0, microsecond=0)
+        local_time = datetime.fromtimestamp(timestamp - 7200, self.zone).replace(
+            second=0, microsecond=0
+        )
         for _ in range(366 * 40):
-            if wall.timestamp() > best + 10_800:
-                return 1000 * best
+            if local_time.timestamp() > earliest + 10_800:
+                return 1000 * earliest
             if not (
-                wall.month in cron.month_of_year
-                and wall.day in cron.day_of_month
-                and wall.isoweekday() % 7 in cron.day_of_week
+                local_time.month in cron.month_of_year
+                and local_time.day in cron.day_of_month
+                and local_time.isoweekday() % 7 in cron.day_of_week
             ):
-                wall = wall.replace(hour=23)
-            elif wall.hour in cron.hour:
+                local_time = local_time.replace(hour=23)
+            elif local_time.hour in cron.hour:
                 for minute in cron.minute:
-                    first, again = (wall.replace(minute=minute, fold=f).timestamp() for f in (0, 1))
-                    if first <= moment < again and len(cron.hour) == 24:
-                        first = again
-                    best = min(best, int(first)) if first > moment else best
-            wall += timedelta(hours=1)
+                    first, repeated = (
+                        local_time.replace(minute=minute, fold=f).timestamp() for f in (0, 1)
+                    )
+                    if first <= timestamp < repeated and len(cron.hour) == 24:
+                        first = repeated
+                    earliest = min(earliest, int(first)) if first > timestamp else earliest
+            local_time += timedelta(hours=1)
         raise ValueError(f"{cron} is never due")
 
-    def due(self, now: int) -> int:
+    def select_due_time(self, now: int) -> int:
         """Return the oldest due time within `catch_up`, or else the latest one."""
         if self.is_polled:
-            return self.pending or _now() + 1  # not before the moment at which it was due
+            return self.pending or _now_ms() + 1  # not before the moment at which it was due
         span = max(self.catch_up, 1)
-        while (due := self.after(max(self.last, now - span))) > now and now - span > self.last:
+        while (
+            due := self.next_due_after(max(self.last_run_at, now - span))
+        ) > now and now - span > self.last_run_at:
             span *= 2
-        while due < now - self.catch_up and due < (following := self.after(due)) <= now:
-            due = following
+        while due < now - self.catch_up and due < (next_due := self.next_due_after(due)) <= now:
+            due = next_due
         return due
 
 
@@ -274,7 +287,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
 
     max_interval = 1
     _thread: Thread | None = None
-    _lead: Lock | None = None
+    _leader_lock: Lock | None = None
 
     def setup_schedule(self) -> None:
         for hook in _UNUSED_HOOKS:
@@ -287,16 +300,16 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self.install_default_entries(self.schedule)
         for entry in self.schedule.values():
             try:
-                _Plan(entry).check()
+                _RunPlan(entry).validate_schedule()
             except Exception as error:
                 reason = str(error) or f"its schedule raised {error!r}"
                 raise ValueError(f"beat_schedule[{entry.name!r}] is invalid: {reason}") from None
-        self._ttl = _ttl(self.app)
-        self._db, self._closed = _connect(self.app).namespace("beat/"), Event()
-        self._changed = SimpleQueue[str]()
-        self._polled: dict[str, int] = {}
+        self._ttl = _get_ttl_setting(self.app)
+        self._db, self._closed = _create_client(self.app).namespace("beat/"), Event()
+        self._changed_keys = SimpleQueue[str]()
+        self._next_poll_times: dict[str, int] = {}
         """When to ask each polled schedule again after its last run."""
-        self._hung: list[Thread] = []
+        self._hung_threads: list[Thread] = []
         self._held_at = 0.0
 
     def tick(self) -> float:
@@ -309,176 +322,182 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     def _abandon_hung_thread(self) -> bool:
         """Return whether to start a new thread, because this one has lost the leadership without
         noticing. It cannot be interrupted, so each further one makes the wait twice as long."""
-        lead = self._lead
-        if lead is None or lead.held:
+        lock = self._leader_lock
+        if lock is None or lock.held:
             self._held_at = time.monotonic()
             return False
-        self._hung = [thread for thread in self._hung if thread.is_alive()]
-        backoff = min(self._ttl << len(self._hung), _MAX_BACKOFF_SECONDS)
+        self._hung_threads = [thread for thread in self._hung_threads if thread.is_alive()]
+        backoff = min(self._ttl << len(self._hung_threads), _MAX_BACKOFF_SECONDS)
         if time.monotonic() - self._held_at < backoff or self._closed.is_set():
             return False
         log.warning("beat: A call hangs, probably to the broker. Trying again without it")
         assert self._thread is not None
-        self._hung.append(self._thread)
-        self._lead = None
+        self._hung_threads.append(self._thread)
+        self._leader_lock = None
         return True
 
     def close(self) -> None:
         if self._thread and not self._closed.is_set():
             self._closed.set()
-            self._changed.put("")
-            self._thread.join(10 if self._lead else 0)
+            self._changed_keys.put("")
+            self._thread.join(10 if self._leader_lock else 0)
             self._db.close()
 
     def _campaign(self) -> None:
         self.app.set_current()
         # A new queue, because an abandoned thread may still take changes from its own.
-        changes = self._changed = SimpleQueue[str]()
-        election, pause = self._db.lead("leader", value=socket.gethostname(), ttl=self._ttl), 0.0
+        changes = self._changed_keys = SimpleQueue[str]()
+        election, backoff = self._db.lead("leader", value=socket.gethostname(), ttl=self._ttl), 0.0
         while not self._closed.is_set() and current_thread() is self._thread:
-            began = time.monotonic()
+            started_at = time.monotonic()
             try:
                 log.info("beat: Standing by behind %s", election.contenders() or "nobody")
                 with (
-                    election as self._lead,
-                    self._db.mirror(on_change=lambda change: changes.put(change.key)) as keys,
+                    election as self._leader_lock,
+                    self._db.mirror(on_change=lambda change: changes.put(change.key)) as mirror,
                 ):
                     log.info("beat: Leading")
-                    self._serve(self._lead, keys, changes)
+                    self._run_as_leader(self._leader_lock, mirror, changes)
             except Exception as error:  # such as a broker that another machine may reach
                 if current_thread() is self._thread:
-                    self._lead = None
-                pause = min(pause + 0.5, 5) if time.monotonic() - began < 1 else 0.5
-                if not self._closed.wait(pause):
+                    self._leader_lock = None
+                backoff = min(backoff + 0.5, 5) if time.monotonic() - started_at < 1 else 0.5
+                if not self._closed.wait(backoff):
                     log.warning("beat: Not leading: %r", error)
 
-    def _serve(self, lead: Lock, keys: Mirror[bytes], changes: SimpleQueue[str]) -> None:
-        plans: dict[str, _Plan] = {}
+    def _run_as_leader(self, lock: Lock, mirror: Mirror[bytes], changes: SimpleQueue[str]) -> None:
+        plans: dict[str, _RunPlan] = {}
         configured: dict[str, dict[str, Any]] = {}
-        changed, compared = [*keys], 0
-        while lead.held and not self._closed.is_set():
-            lead.heartbeat(self._ttl + 1)  # the wait below takes up to a second
-            if abs(_now() - compared) >= 1000:  # programs can call `add`, or change `schedule`
-                earlier, compared = configured, _now()
-                configured = {name: dict(one) for name, one in self.schedule.copy().items()}
-                names = [n for n in earlier | configured if earlier.get(n) != configured.get(n)]
+        changed, compared_at = [*mirror], 0
+        while lock.held and not self._closed.is_set():
+            lock.heartbeat(self._ttl + 1)  # the wait below takes up to a second
+            if (
+                abs(_now_ms() - compared_at) >= 1000
+            ):  # programs can call `add`, or change `schedule`
+                previous, compared_at = configured, _now_ms()
+                configured = {name: dict(entry) for name, entry in self.schedule.copy().items()}
+                names = [n for n in previous | configured if previous.get(n) != configured.get(n)]
                 changed += [f"entries/{name}" for name in names]
-            for name in {key.partition("/")[2] for key in changed if key.startswith(_KINDS)}:
-                lead.heartbeat(self._ttl + 1)
+            for name in {key.partition("/")[2] for key in changed if key.startswith(_KEY_KINDS)}:
+                lock.heartbeat(self._ttl + 1)
                 plans.pop(name, None)
-                if plan := self._plan(name, lead, keys):
+                if plan := self._build_run_plan(name, lock, mirror):
                     plans[name] = plan
-            now, changed = _now(), []
+            now, changed = _now_ms(), []
             if due := [
-                plan for plan in plans.values() if plan.wake <= now and self._is_due(plan, lead)
+                plan for plan in plans.values() if plan.wake_at <= now and self._is_due(plan, lock)
             ]:
-                self._run(due, lead)
-                keys.wait(timeout=10)
-            wake = min([now + 1000, *(plan.wake for plan in plans.values())])
+                self._send_due_tasks(due, lock)
+                mirror.wait(timeout=10)
+            wake_at = min([now + 1000, *(plan.wake_at for plan in plans.values())])
             with suppress(Empty):
                 while True:
-                    seconds = 0 if changed else max(wake - _now(), 0) / 1000
+                    seconds = 0 if changed else max(wake_at - _now_ms(), 0) / 1000
                     changed.append(changes.get(timeout=seconds))
 
-    def _is_due(self, plan: _Plan, lead: Lock) -> bool:
+    def _is_due(self, plan: _RunPlan, lock: Lock) -> bool:
         if not plan.is_polled or plan.pending:
             return True
         try:
-            is_due = plan.poll()
+            is_due = plan.poll_schedule()
         except Exception as error:
             log.error("beat: The schedule of %r has failed: %r", plan.entry.name, error)
-            is_due, plan.wake = False, _now() + _POLL_MS
-        self._polled[plan.entry.name] = plan.wake
+            is_due, plan.wake_at = False, _now_ms() + _MAX_POLL_MS
+        self._next_poll_times[plan.entry.name] = plan.wake_at
         if is_due and plan.at_least_once:  # it may not say so again, so the next leader must know
-            self._record(plan, plan.last, lead, pending=plan.due(_now()))
+            self._record_run(plan, plan.last_run_at, lock, pending=plan.select_due_time(_now_ms()))
             return False
         return is_due
 
-    def _plan(self, name: str, lead: Lock, keys: Mirror[bytes]) -> _Plan | None:
-        stored, disabled, run = found = [keys.get(f"{kind}/{name}") for kind in _KINDS]
-        guards = [e or Key(f"{kind}/{name}").missing for kind, e in zip(_KINDS, found, strict=True)]
+    def _build_run_plan(self, name: str, lock: Lock, mirror: Mirror[bytes]) -> _RunPlan | None:
+        stored, disabled, run = records = [mirror.get(f"{kind}/{name}") for kind in _KEY_KINDS]
+        guards = [
+            e or Key(f"{kind}/{name}").missing for kind, e in zip(_KEY_KINDS, records, strict=True)
+        ]
         last, rule, pending = 0, None, 0
         with suppress(Exception):  # an invalid record is replaced
             record = run.json() if run else {}
             last, rule, pending = int(record["due"]), record["rule"], int(record.get("pending", 0))
         if not stored and name not in self.schedule:
             # The record is kept for a while, so that an old `last_run_at` does not count again.
-            if run and last < _now() - 30_000 * _DAY:
-                self._db.commit(Delete(run.key), when=[lead, *guards], retry=True)
+            if run and last < _now_ms() - 30_000 * _DAY_SECONDS:
+                self._db.commit(Delete(run.key), when=[lock, *guards], retry=True)
             elif run and rule != "disabled":  # if it returns, the runs in between were not missed
-                value = json.dumps({"due": max(last, _now()), "rule": "disabled"})
-                self._db.commit(Put(run.key, value), when=[lead, *guards], retry=True)
+                value = json.dumps({"due": max(last, _now_ms()), "rule": "disabled"})
+                self._db.commit(Put(run.key, value), when=[lock, *guards], retry=True)
             return None
         try:
-            entry = stored and self.Entry(name, app=self.app, **_decode(stored.value))
-            plan = _Plan(entry or self.schedule[name])
-            plan.last, plan.guards = last, guards
-            plan.wake = plan.after(last if rule == plan.rule else _now())
+            entry = stored and self.Entry(name, app=self.app, **_decode_entry(stored.value))
+            plan = _RunPlan(entry or self.schedule[name])
+            plan.last_run_at, plan.guards = last, guards
+            plan.wake_at = plan.next_due_after(last if rule == plan.rule else _now_ms())
             if plan.is_polled:
                 plan.pending = pending if rule == plan.rule else 0
-                plan.wake = 0 if plan.pending else self._polled.get(name, 0)
+                plan.wake_at = 0 if plan.pending else self._next_poll_times.get(name, 0)
             has_start = entry or "last_run_at" in dict(self.app.conf.beat_schedule.get(name, ()))
             start = plan.entry.schedule.maybe_make_aware(plan.entry.last_run_at)
             since = int(start.timestamp() * 1000) if has_start else 0
         except Exception as error:
             log.error("beat: Skipping the invalid entry %r: %r", name, error)
             return None
-        if last > _now() + 60_000:
+        if last > _now_ms() + 60_000:
             log.warning("beat: The last run of %r is in the future: check the clocks", name)
         if disabled:
             log.info("beat: The entry %r is disabled", name)
-            plan.rule, plan.wake = "disabled", _NEVER
+            plan.rule, plan.wake_at = "disabled", _NEVER
         if rule != plan.rule:  # runs before the change were not missed
             is_new = since > last and (not run or rule not in (None, "disabled"))
-            self._record(plan, since if is_new else max(last, _now()), lead)
+            self._record_run(plan, since if is_new else max(last, _now_ms()), lock)
         return plan
 
-    def _record(self, plan: _Plan, due: int, lead: Lock, **more: int) -> bool:
+    def _record_run(self, plan: _RunPlan, due: int, lock: Lock, **extra: int) -> bool:
         """Return whether the run was recorded. Either way, the entry is planned again."""
-        key, plan.wake = f"runs/{plan.entry.name}", _NEVER
+        key, plan.wake_at = f"runs/{plan.entry.name}", _NEVER
         # The random part identifies this write, if its response is lost.
-        value = json.dumps({"due": due, "rule": plan.rule, "write": uuid4().hex} | more)
+        value = json.dumps({"due": due, "rule": plan.rule, "write": uuid4().hex} | extra)
         while True:
             try:
-                done = self._db.commit(
-                    Put(key, value), when=[lead, *plan.guards], otherwise=Get(key), retry=True
+                result = self._db.commit(
+                    Put(key, value), when=[lock, *plan.guards], otherwise=Get(key), retry=True
                 )
-                if not done:
-                    self._changed.put(key)
-                return bool(done) or (key in done.found and done.found[key].text == value)
+                if not result:
+                    self._changed_keys.put(key)
+                return bool(result) or (key in result.found and result.found[key].text == value)
             except (OutcomeUnknown, Unavailable) as error:  # this ends with Lost
                 log.warning("beat: Cannot record %r yet: %s", plan.entry.name, error)
 
-    def _run(self, plans: list[_Plan], lead: Lock) -> None:
+    def _send_due_tasks(self, plans: list[_RunPlan], lock: Lock) -> None:
         # A new connection shows that the broker is up before anything is recorded.
         with self.app.connection_for_write(transport_options={"confirm_publish": True}) as broker:
             broker.ensure_connection(max_retries=len(broker.alt), interval_start=0, interval_step=0)
             producer = self.Producer(broker, auto_declare=False)
             for plan in plans:
-                if not lead.held or self._closed.is_set():
+                if not lock.held or self._closed.is_set():
                     return
-                lead.heartbeat(self._ttl + 1)
-                due = plan.due(_now())
-                if due > plan.wake and not plan.is_polled:
+                lock.heartbeat(self._ttl + 1)
+                due = plan.select_due_time(_now_ms())
+                if due > plan.wake_at and not plan.is_polled:
                     log.warning("beat: Skipping missed runs of %r", plan.entry.name)
-                if _now() - due > plan.deadline:
-                    self._record(plan, due, lead)
+                if _now_ms() - due > plan.deadline:
+                    self._record_run(plan, due, lock)
                 elif not plan.at_least_once:
-                    if self._record(plan, due, lead) and not self._send(plan, due, producer):
+                    if self._record_run(plan, due, lock) and not self._send_task(
+                        plan, due, producer
+                    ):
                         return
-                elif self._send(plan, due, producer):
-                    self._record(plan, due, lead)
+                elif self._send_task(plan, due, producer):
+                    self._record_run(plan, due, lock)
                 else:
-                    plan.wake = _now() + 5000
+                    plan.wake_at = _now_ms() + 5000
                     return
 
-    def _send(self, plan: _Plan, due: int, producer: Any) -> bool:
-        entry, when = plan.entry, datetime.fromtimestamp(due / 1000, UTC).isoformat()
+    def _send_task(self, plan: _RunPlan, due: int, producer: Any) -> bool:
+        entry, due_text = plan.entry, datetime.fromtimestamp(due / 1000, UTC).isoformat()
         log.info("Scheduler: Sending due task %s (%s)", entry.name, entry.task)
         try:
             options = plan.options | {
-                "task_id": str(uuid5(NAMESPACE_URL, f"{entry.task} {entry.name} {when}")),
-                "headers": {**(plan.options.get("headers") or {}), "due": when},
+                "task_id": str(uuid5(NAMESPACE_URL, f"{entry.task} {entry.name} {due_text}")),
+                "headers": {**(plan.options.get("headers") or {}), "due": due_text},
                 "retry": False,  # a retry could double the message
             }
             self.apply_async(self.Entry(**dict(entry, options=options)), producer, advance=False)
@@ -491,35 +510,35 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
 class Once(Task):  # type: ignore[misc]
     """A base class for tasks that drop a scheduled run if any worker has already done it."""
 
-    remember = 2 * _DAY
+    remember = 2 * _DAY_SECONDS
     """How long an ID is remembered, in seconds."""
 
     @cached_property
     def _db(self) -> Client:
-        return _connect(self.app)
+        return _create_client(self.app)
 
     def __init_subclass__(cls, **options: Any) -> None:
         # Many base classes, such as the one from Flask's documentation, override __call__ without
         # calling super(). So this wraps whichever one the task ends up with.
         super().__init_subclass__(**options)
-        own = vars(cls).get("__call__")
+        own_call = vars(cls).get("__call__")
 
         def call_once(self: Once, *args: Any, **kwargs: Any) -> Any:
-            call = partial(own, self) if own else super(cls, self).__call__
+            call = partial(own_call, self) if own_call else super(cls, self).__call__
             request = self.request
             if not request.get("due") or request.get("kvorum_once"):  # not scheduled, or nested
                 return call(*args, **kwargs)
             request.kvorum_once = True
-            return self._once(lambda: call(*args, **kwargs))
+            return self._run_once(lambda: call(*args, **kwargs))
 
         cls.__call__ = call_once
 
-    def _once(self, run: Callable[[], Any]) -> Any:
+    def _run_once(self, run: Callable[[], Any]) -> Any:
         key = f"done/{self.request.id}.{self.request.retries}"
         while True:
-            with suppress(Lost, Unavailable, OutcomeUnknown), ExitStack() as stack:
+            with suppress(LeaseLost, Unavailable, OutcomeUnknown), ExitStack() as stack:
                 # If a worker dies in the task, its lock expires, and the next message runs.
-                stack.enter_context(self._db.lock(key, ttl=_ttl(self.app)))
+                stack.enter_context(self._db.lock(key, ttl=_get_ttl_setting(self.app)))
                 is_done, lock = self._db.get(key), stack.pop_all()
                 break
             log.warning("Task %s is waiting for the store", self.request.id)

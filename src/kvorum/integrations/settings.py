@@ -7,92 +7,103 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Generic, TypeVar, overload
 
-from kvorum.client import AsyncClient, AsyncHeld, Change, Client, Compacted, Entry, Held, Unfit
-from kvorum.client.aio.copy import Copy
+from kvorum.client import (
+    AsyncClient,
+    AsyncManagedResource,
+    Client,
+    Compacted,
+    Entry,
+    InvalidValue,
+    ManagedResource,
+    WatchEvent,
+)
+from kvorum.client.aio.copy import RangeCache
 from kvorum.client.aio.lasting import log
-from kvorum.client.aio.mirror import Following
+from kvorum.client.aio.mirror import MirrorUpdater
 from kvorum.client.aio.transport import Transport
-from kvorum.client.arguments import function
-from kvorum.client.lease import now
-from kvorum.client.plans.keys import View, get
+from kvorum.client.arguments import check_callback
+from kvorum.client.lease import boottime
+from kvorum.client.plans.keys import SessionView, get
 
 T = TypeVar("T")
 
-_LOOK_BACK = 20  # earlier versions to try if the value is invalid at the start
+_MAX_LOOKBACK_VERSIONS = 20  # earlier versions to try if the value is invalid at the start
 
 
-class Live(Generic[T]):
+class LiveSettings(Generic[T]):
     """The settings of a program. Any thread can read them, without a request."""
 
-    def __init__(self, source: _Source, _: object) -> None:
-        self._source, self._process = source, os.getpid()
+    def __init__(self, updater: _SettingsUpdater, _: object) -> None:
+        self._updater, self._owner_pid = updater, os.getpid()
 
     @property
     def value(self) -> T:
         """The last valid settings. A change replaces this object instead of modifying it."""
-        if self._process != os.getpid():
+        if self._owner_pid != os.getpid():
             raise RuntimeError("live settings are not updated after a fork: call live() again")
-        value: T = self._source.value
+        value: T = self._updater.value
         return value
 
     @property
     def age(self) -> float:
         """Seconds since the key was last known to be up to date, as for a mirror."""
-        return now() - self._source.proved
+        return boottime() - self._updater.confirmed_at
 
 
-class _Source(Following):
-    def __init__(self, transport: Transport, view: View, key: str, *options: Any) -> None:
-        super().__init__(Copy(transport, view, view.space.span(key)), self._changed)
+class _SettingsUpdater(MirrorUpdater):
+    def __init__(self, transport: Transport, view: SessionView, key: str, *options: Any) -> None:
+        super().__init__(
+            RangeCache(transport, view, view.namespace.resolve_range(key)), self._on_key_changed
+        )
         self._run = transport.run
         self._default, self._on_valid, self._on_invalid = options
         self._key = key
         self.value: Any = None
 
-    async def take(self) -> Following:
-        await super().take()  # changes are only handled once this waits again
-        entry = self.copy.entries.get(self._key)
+    async def acquire(self) -> MirrorUpdater:
+        await super().acquire()  # changes are only handled once this waits again
+        entry = self.cache.entries.get(self._key)
         try:
-            self.value = self._parse(entry)
-        except Unfit as error:
+            self.value = self._parse_entry(entry)
+        except InvalidValue as error:
             # A copy of the program that restarts must get the same value as those still running.
-            earlier = await self._earlier(entry)
+            previous = await self._find_last_valid_value(entry)
             if self.value is None:  # no valid change has arrived in the meantime
-                self.value = self._default if earlier is None else earlier
+                self.value = self._default if previous is None else previous
             if self.value is None:
                 raise
-            self._reject(error)
+            self._report_invalid_value(error)
         return self
 
-    async def _earlier(self, entry: Entry[Any] | None) -> Any:
+    async def _find_last_valid_value(self, entry: Entry[Any] | None) -> Any:
         with suppress(Compacted):
-            for _ in range(_LOOK_BACK):
+            for _ in range(_MAX_LOOKBACK_VERSIONS):
                 if entry is None or entry.version == 1:
                     break
                 entry = await self._run(
-                    get(self.copy.view, self._key, None, entry.mod_revision - 1)
+                    get(self.cache.view, self._key, None, entry.mod_revision - 1)
                 )
-                with suppress(Unfit):
-                    return self._parse(entry)
+                with suppress(InvalidValue):
+                    return self._parse_entry(entry)
         return None
 
-    def _parse(self, entry: Entry[Any] | None) -> Any:
+    def _parse_entry(self, entry: Entry[Any] | None) -> Any:
         if entry is None and self._default is None:
-            raise Unfit(f"{self._key!r} does not exist, and there is no default")
+            raise InvalidValue(f"{self._key!r} does not exist, and there is no default")
         return entry.value if entry else self._default
 
-    def _changed(self, change: Change[Any]) -> None:
+    def _on_key_changed(self, change: WatchEvent[Any]) -> None:
         try:
-            before, self.value = self.value, self._parse(change.entry)
-        except Unfit as error:
-            self._reject(error)
+            previous, self.value = self.value, self._parse_entry(change.entry)
+        except InvalidValue as error:
+            self._report_invalid_value(error)
         else:
-            if self.value != before:
-                self._tell(self._on_valid, self.value)
+            if self.value != previous:
+                self._invoke_callback(self._on_valid, self.value)
 
-    def _reject(self, error: Unfit) -> None:
+    def _report_invalid_value(self, error: InvalidValue) -> None:
         log.warning("keeping the previous settings: %s", error)
-        self._tell(self._on_invalid, error)
+        self._invoke_callback(self._on_invalid, error)
 
 
 @overload
@@ -103,8 +114,8 @@ def live(
     *,
     default: T | None = None,
     on_change: Callable[[T], object] | None = None,
-    on_invalid: Callable[[Unfit], object] | None = None,
-) -> Held[Live[T]]: ...
+    on_invalid: Callable[[InvalidValue], object] | None = None,
+) -> ManagedResource[LiveSettings[T]]: ...
 @overload
 def live(
     db: AsyncClient[Any],
@@ -113,8 +124,8 @@ def live(
     *,
     default: T | None = None,
     on_change: Callable[[T], object] | None = None,
-    on_invalid: Callable[[Unfit], object] | None = None,
-) -> AsyncHeld[Live[T]]: ...
+    on_invalid: Callable[[InvalidValue], object] | None = None,
+) -> AsyncManagedResource[LiveSettings[T]]: ...
 def live(
     db: Any,
     key: str,
@@ -130,8 +141,12 @@ def live(
     `on_invalid` the reason why a value was rejected. Both must return quickly, and must not wait
     for the client. Entering the block raises Unfit if there is no valid value and no default.
     """
-    function("on_change", on_change)
-    function("on_invalid", on_invalid)
+    check_callback("on_change", on_change)
+    check_callback("on_invalid", on_invalid)
     view, options = db.typed(model)._view, (default, on_change, on_invalid)
-    held: Any = AsyncHeld if isinstance(db, AsyncClient) else Held
-    return held(db._transport, lambda transport: _Source(transport, view, key, *options), Live)
+    manager_type: Any = AsyncManagedResource if isinstance(db, AsyncClient) else ManagedResource
+    return manager_type(
+        db._transport,
+        lambda transport: _SettingsUpdater(transport, view, key, *options),
+        LiveSettings,
+    )

@@ -17,110 +17,122 @@ from torch.distributed.elastic.rendezvous import dynamic_rendezvous as dynamic
 from torch.distributed.elastic.utils.store import barrier
 
 from kvorum import Client, Delete, Entry, Error, Get, Key, OutcomeUnknown, Put, Unavailable
-from kvorum.client.outages import Outage, log
+from kvorum.client.outages import OutageBackoff, log
 
 
-class _Backend(dynamic.RendezvousBackend):
+class _RendezvousBackend(dynamic.RendezvousBackend):
     name = "kvorum"
 
     def __init__(self, db: Client, params: Any) -> None:
         self.db = db
         self.put = partial(Put[bytes], ttl=params.get_as_int("ttl", 600))
-        self.recovered = 0.0  # when the last outage ended
-        self._patience = 0  # so that a wrong address fails quickly
-        self._valid = b""
+        self.recovered_at = 0.0  # when the last outage ended
+        self._outage_timeout = 0  # so that a wrong address fails quickly
+        self._last_valid_state = b""
         self.get_state()
-        self._patience = params.get_as_int("outage_timeout", 3600)
+        self._outage_timeout = params.get_as_int("outage_timeout", 3600)
 
-    def commit(self, *steps: Any, **options: Any) -> Any:
+    def commit(self, *ops: Any, **options: Any) -> Any:
         """Repeat a transaction until a server responds."""
-        outage, failed = Outage("torchrun", monotonic() + self._patience), False
+        backoff, failed = OutageBackoff("torchrun", monotonic() + self._outage_timeout), False
         try:
             while True:
                 try:
-                    result = self.db.commit(*steps, **options)
+                    result = self.db.commit(*ops, **options)
                     break
                 except (Unavailable, OutcomeUnknown) as error:
                     failed = True
-                    sleep(outage.pause(error))
+                    sleep(backoff.next_delay(error))
         except Error as error:
             raise api.RendezvousConnectionError(str(error)) from None
         if failed:
-            outage.end()
-            self.recovered = time()
+            backoff.reset()
+            self.recovered_at = time()
         return result
 
     def get_state(self) -> tuple[bytes, int] | None:
-        return self._read(self.commit(Get("state")).found.get("state"))
+        return self._decode_state(self.commit(Get("state")).found.get("state"))
 
     def set_state(self, state: bytes, token: int | None = None) -> tuple[bytes, int, bool] | None:
-        steps = [self.put("state", _to_json(state)), Get("state")]
+        ops = [self.put("state", _state_to_json(state)), Get("state")]
         if not token:  # an earlier job may have had the same ID
-            steps.append(Delete(prefix="store/"))
+            ops.append(Delete(prefix="store/"))
         unchanged = Key("state").mod_revision == (token or 0)
-        done = self.commit(*steps, when=unchanged, otherwise=Get("state"))
-        now = self._read(done.found.get("state"))
-        return now and (*now, done.succeeded)
+        result = self.commit(*ops, when=unchanged, otherwise=Get("state"))
+        current = self._decode_state(result.found.get("state"))
+        return current and (*current, result.succeeded)
 
-    def _read(self, entry: Entry | None) -> tuple[bytes, int] | None:
+    def _decode_state(self, entry: Entry | None) -> tuple[bytes, int] | None:
         if not entry:
             return None
         try:
-            self._valid = _from_json(entry.json(), self.recovered)
+            self._last_valid_state = _state_from_json(entry.json(), self.recovered_at)
         except Exception as error:
             message = f"the job's key 'state' is invalid: {error!r}"
-            if not self._valid:
+            if not self._last_valid_state:
                 raise api.RendezvousStateError(message) from None
             log.warning("%s; using its last valid value", message)
-        return self._valid, entry.mod_revision
+        return self._last_valid_state, entry.mod_revision
 
 
-def _to_json(pickled: bytes) -> str:
-    s = pickle.loads(pickled)  # made by this process
+def _state_to_json(pickled: bytes) -> str:
+    state = pickle.loads(pickled)  # made by this process
     nodes = [
-        [*vars(n).values(), at.timestamp(), s.participants.get(n)]
-        + [n in nodes for nodes in (s.wait_list, s.redundancy_list)]
-        for n, at in s.last_heartbeats.items()
+        [*vars(node).values(), heartbeat.timestamp(), state.participants.get(node)]
+        + [node in nodes for nodes in (state.wait_list, state.redundancy_list)]
+        for node, heartbeat in state.last_heartbeats.items()
     ]
-    return json.dumps([s.round, s.complete, s.closed, s.deadline and s.deadline.timestamp(), nodes])
+    return json.dumps(
+        [
+            state.round,
+            state.complete,
+            state.closed,
+            state.deadline and state.deadline.timestamp(),
+            nodes,
+        ]
+    )
 
 
-def _from_json(data: Any, recovered: float) -> bytes:
-    s = dynamic._RendezvousState()
-    number, s.complete, s.closed, deadline, nodes = data
-    s.round = int(number)
-    s.deadline = None if deadline is None else datetime.fromtimestamp(deadline, UTC)
-    for host, pid, local, at, rank, waiting, spare in nodes:
-        node = dynamic._NodeDesc(str(host), int(pid), int(local))
+def _state_from_json(data: Any, recovered_at: float) -> bytes:
+    state = dynamic._RendezvousState()
+    round_number, state.complete, state.closed, deadline, nodes = data
+    state.round = int(round_number)
+    state.deadline = None if deadline is None else datetime.fromtimestamp(deadline, UTC)
+    for host, pid, local_id, heartbeat, rank, is_waiting, is_redundant in nodes:
+        node = dynamic._NodeDesc(str(host), int(pid), int(local_id))
         # No node could send heartbeats during the outage.
-        s.last_heartbeats[node] = datetime.fromtimestamp(max(at, recovered), UTC)
+        state.last_heartbeats[node] = datetime.fromtimestamp(max(heartbeat, recovered_at), UTC)
         if rank is not None:
-            s.participants[node] = int(rank)
-        if waiting:
-            s.wait_list.add(node)
-        if spare:
-            s.redundancy_list.add(node)
-    return pickle.dumps(s)
+            state.participants[node] = int(rank)
+        if is_waiting:
+            state.wait_list.add(node)
+        if is_redundant:
+            state.redundancy_list.add(node)
+    return pickle.dumps(state)
 
 
-class _Store(dist.Store):
+class _RendezvousStore(dist.Store):
     """The operations that torchrun needs. Workers do not use this store."""
 
-    def __init__(self, backend: _Backend) -> None:
+    def __init__(self, backend: _RendezvousBackend) -> None:
         super().__init__()
-        self._job = backend
+        self._backend = backend
 
     def set(self, key: str, value: bytes) -> None:
-        self._job.commit(self._job.put(f"store/{key}", value))
+        self._backend.commit(self._backend.put(f"store/{key}", value))
 
     def get(self, key: str, timeout: timedelta | None = None) -> Any:
-        job, key, start = self._job, f"store/{key}", time()
-        while not (read := job.commit(Get(key))).found:
-            left = max(start, job.recovered) + (timeout or self.timeout).total_seconds() - time()
-            if left <= 0:
+        backend, key, started_at = self._backend, f"store/{key}", time()
+        while not (read := backend.commit(Get(key))).found:
+            remaining = (
+                max(started_at, backend.recovered_at)
+                + (timeout or self.timeout).total_seconds()
+                - time()
+            )
+            if remaining <= 0:
                 raise dist.DistStoreError(f"timed out waiting for another node to write {key}")
-            with suppress(Error, TimeoutError), job.db.watch(key, after=read.revision) as watch:
-                watch.wait(min(left, 5))
+            with suppress(Error, TimeoutError), backend.db.watch(key, after=read.revision) as watch:
+                watch.wait(min(remaining, 5))
         return read.found[key].raw
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
@@ -129,24 +141,24 @@ class _Store(dist.Store):
 
     def add(self, key: str, amount: int) -> int:
         # The receipt keeps a repeated request from counting twice.
-        job, key, receipt = self._job, f"store/{key}", Key(f"added/{os.urandom(16).hex()}")
+        backend, key, receipt = self._backend, f"store/{key}", Key(f"added/{os.urandom(16).hex()}")
         reads = Get(key), Get(receipt)
         found: dict[str, Entry] = {}
         while receipt not in found:
             old = found.get(key)
             new = str(int(old.raw if old else 0) + amount)
             when = [old or Key(key).missing, receipt.missing]
-            writes = job.put(key, new), job.put(receipt, new)
-            found = job.commit(*writes, *reads, when=when, otherwise=reads).found
+            writes = backend.put(key, new), backend.put(receipt, new)
+            found = backend.commit(*writes, *reads, when=when, otherwise=reads).found
         return int(found[receipt].raw)
 
 
-def _join(join: Callable[[], Any], seconds: int) -> Any:
+def _join_with_retries(join: Callable[[], Any], timeout: int) -> Any:
     """Repeat the rendezvous if it includes a node that has just died."""
     while True:
         try:
             info = join()
-            barrier(info.store, info.world_size, "present", seconds)
+            barrier(info.store, info.world_size, "present", timeout)
             return info
         except dist.DistStoreError as error:
             log.warning("repeating the rendezvous: %s", error)
@@ -158,11 +170,11 @@ def create_handler(params: Any) -> Any:
         raise ValueError("pass --rdzv-id with a name that no other job uses")
     # Otherwise, PyTorch keeps using the address of the first rank 0, even after it has died.
     os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
-    login = {name: params.get(name) for name in ("user", "password", "cacert", "cert", "key")}
-    db = Client(*filter(None, [params.endpoint]), **login)
-    backend = _Backend(db.namespace(f"torchrun/{quote(params.run_id, '')}/"), params)
-    store, seconds = _Store(backend), params.get_as_int("read_timeout", 60)
-    store.set_timeout(timedelta(seconds=seconds))
+    credentials = {name: params.get(name) for name in ("user", "password", "cacert", "cert", "key")}
+    db = Client(*filter(None, [params.endpoint]), **credentials)
+    backend = _RendezvousBackend(db.namespace(f"torchrun/{quote(params.run_id, '')}/"), params)
+    store, timeout = _RendezvousStore(backend), params.get_as_int("read_timeout", 60)
+    store.set_timeout(timedelta(seconds=timeout))
     handler = dynamic.create_handler(store, backend, params)
-    handler.next_rendezvous = partial(_join, handler.next_rendezvous, seconds)
+    handler.next_rendezvous = partial(_join_with_retries, handler.next_rendezvous, timeout)
     return handler

@@ -1,12 +1,12 @@
 """The entry point for torchrun. PyTorch loads it for every job, so it imports nothing."""
 
 
-def backend() -> object:
+def get_rendezvous_handler_factory() -> object:
     """Return the function that creates the handler for ``--rdzv-backend=kvorum``."""
-    return _create
+    return _create_handler
 
 
-def _create(params: object) -> object:
+def _create_handler(params: object) -> object:
     from kvorum.integrations.torch import create_handler
 
     return create_handler(params)

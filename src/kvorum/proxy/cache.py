@@ -11,39 +11,39 @@ from typing import Any, Final
 from google.protobuf.message import Message
 
 from kvorum.common.h2.client.connection import Metadata
-from kvorum.proxy.messages import FEW_PARTS, parts
-from kvorum.proxy.shared_calls import Ask, shared
+from kvorum.proxy.messages import MAX_INLINE_MESSAGES, iter_nested_messages
+from kvorum.proxy.shared_calls import RequestSender, create_shared_task
 
-LIFETIME: Final = 1.0
+TTL_SECONDS: Final = 1.0
 """Seconds until an entry expires. The proxy does not see writes that take another way, expired
 leases or revoked permissions, so they take this long to show."""
 MAX_ENTRIES: Final = 2048
 MAX_BYTES: Final = 16 << 20
 """The maximum size of all requests and responses in the cache."""
-_BEYOND: Final = b"\xff" * 4096
+_MAX_KEY: Final = b"\xff" * 4096
 """The end of a range that has none."""
 
-_Key = tuple[bytes, Metadata]
+_CacheKey = tuple[bytes, Metadata]
 
 
 @dataclass(slots=True, eq=False)
-class _Entry:
+class _CacheEntry:
     start: bytes
     end: bytes
     response: asyncio.Task[bytes]
     size: int
 
 
-class Cache:
+class RangeCache:
     """An entry is created when its read starts. So concurrent reads share it, and a write also
     removes the responses that are still on their way. ``size`` is in bytes."""
 
     def __init__(self) -> None:
         self.hits = self.misses = self.size = 0
-        self.entries: dict[_Key, _Entry] = {}
+        self.entries: dict[_CacheKey, _CacheEntry] = {}
 
-    async def read(self, key: _Key, request: Message, ask: Ask) -> bytes:
-        """Return the response to a request, from the cache or from ``ask``. ``key`` is the encoded
+    async def get_or_fetch(self, key: _CacheKey, request: Message, fetch: RequestSender) -> bytes:
+        """Return the response to a request, from the cache or from ``fetch``. ``key`` is the encoded
         request with its metadata. Raises RpcError."""
         if (entry := self.entries.get(key)) is not None:
             self.hits += 1
@@ -51,14 +51,16 @@ class Cache:
         self.misses += 1
         size = len(key[0]) + sum(len(value) for _, value in key[1])
         if len(self.entries) >= MAX_ENTRIES or self.size + size > MAX_BYTES:
-            return await ask()
-        entry = self.entries[key] = _Entry(*_span(request), shared(ask()), size)
+            return await fetch()
+        entry = self.entries[key] = _CacheEntry(
+            *_get_key_bounds(request), create_shared_task(fetch()), size
+        )
         self.size += size
-        entry.response.add_done_callback(partial(self._received, key))
-        asyncio.get_running_loop().call_later(LIFETIME, self._remove, key)
+        entry.response.add_done_callback(partial(self._on_response, key))
+        asyncio.get_running_loop().call_later(TTL_SECONDS, self._remove, key)
         return await asyncio.shield(entry.response)
 
-    def _received(self, key: _Key, response: asyncio.Task[bytes]) -> None:
+    def _on_response(self, key: _CacheKey, response: asyncio.Task[bytes]) -> None:
         entry = self.entries.get(key)
         if entry is None or entry.response is not response:
             return
@@ -70,7 +72,7 @@ class Cache:
         if self.size > MAX_BYTES:
             self._remove(key)
 
-    def _remove(self, key: _Key) -> None:
+    def _remove(self, key: _CacheKey) -> None:
         if (entry := self.entries.pop(key, None)) is not None:
             self.size -= entry.size
 
@@ -80,9 +82,11 @@ class Cache:
 
     def invalidate(self, write: Message) -> None:
         """Remove the entries that a put, delete or transaction may change."""
-        found = list(islice(parts(write), FEW_PARTS)) if self.entries else []
-        spans = [_span(part) for part in found if hasattr(part, "key")]
-        if len(found) == FEW_PARTS:
+        messages = (
+            list(islice(iter_nested_messages(write), MAX_INLINE_MESSAGES)) if self.entries else []
+        )
+        spans = [_get_key_bounds(message) for message in messages if hasattr(message, "key")]
+        if len(messages) == MAX_INLINE_MESSAGES:
             self.clear()
         elif spans:
             low, high = min(start for start, _ in spans), max(end for _, end in spans)
@@ -91,7 +95,7 @@ class Cache:
                     self._remove(key)
 
 
-def _span(request: Any) -> tuple[bytes, bytes]:
+def _get_key_bounds(request: Any) -> tuple[bytes, bytes]:
     """Return bounds that include all keys of a request. They are cut, to keep comparisons fast."""
     end = getattr(request, "range_end", b"") or request.key
-    return request.key[: len(_BEYOND)], _BEYOND if end == b"\0" else end[: len(_BEYOND)]
+    return request.key[: len(_MAX_KEY)], _MAX_KEY if end == b"\0" else end[: len(_MAX_KEY)]

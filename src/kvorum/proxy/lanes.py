@@ -14,17 +14,17 @@ from enum import Enum
 from itertools import islice
 from typing import Any, Final
 
-from kvorum.common.h2.server.budget import SMALL
+from kvorum.common.h2.server.budget import GUARANTEED_BYTES
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.proxy.messages import FEW_PARTS, parts
+from kvorum.proxy.messages import MAX_INLINE_MESSAGES, iter_nested_messages
 
-LANES: Final = 7
-"""The number of lanes for each `Cost`."""
+LANES_PER_COST: Final = 7
+"""The number of lanes for each `RequestCost`."""
 MAX_SHARED_CALLS: Final = 4
 """The number of calls that one client may have open in the shared lane."""
 
 
-class Cost(Enum):
+class RequestCost(Enum):
     """What a request may have to read or write."""
 
     VALUES = "the values of a few keys"
@@ -35,15 +35,17 @@ class Cost(Enum):
     WAITING = "little, but the call stays open until another client acts"
 
 
-class Lanes:
-    """A lane is a group of calls that share connections; see `Pool.start`."""
+class ConnectionLaneSelector:
+    """A lane is a group of calls that share connections; see `ConnectionPool.start_call`."""
 
     def __init__(self) -> None:
-        self._open_calls = {cost: [Counter[object]() for _ in range(LANES)] for cost in Cost}
+        self._open_calls = {
+            cost: [Counter[object]() for _ in range(LANES_PER_COST)] for cost in RequestCost
+        }
         self._shared_calls = Counter[object]()
 
-    def choose(
-        self, request: Any, size: int, client: object, cost: Cost | None = None
+    def acquire_lane(
+        self, request: Any, size: int, client: object, cost: RequestCost | None = None
     ) -> AbstractContextManager[object]:
         """Hold a lane for a request of ``size`` bytes. None is the lane of all cheap requests. Pass
         the ``cost`` if it follows from the method.
@@ -51,19 +53,23 @@ class Lanes:
         A client with open calls stays in their lane, so that it cannot fill all of them. Any other
         client gets the lane with the fewest clients.
         """
-        cost = cost or _cost_of(request) or (Cost.VALUES if size > SMALL else None)
+        cost = (
+            cost
+            or _estimate_request_cost(request)
+            or (RequestCost.VALUES if size > GUARANTEED_BYTES else None)
+        )
         if cost is None and self._shared_calls[client] < MAX_SHARED_CALLS:
-            return _counted(self._shared_calls, client, None)
-        cost = cost or Cost.CALLS
+            return _track_open_call(self._shared_calls, client, None)
+        cost = cost or RequestCost.CALLS
         lanes = self._open_calls[cost]
         # Starting at a place of its own keeps a client that cancels its calls in one lane, too.
-        numbers = ((hash(client) + offset) % LANES for offset in range(LANES))
-        number = min(numbers, key=lambda n: -1 if client in lanes[n] else len(lanes[n]))
-        return _counted(lanes[number], client, (cost, number))
+        indexes = ((hash(client) + offset) % LANES_PER_COST for offset in range(LANES_PER_COST))
+        index = min(indexes, key=lambda n: -1 if client in lanes[n] else len(lanes[n]))
+        return _track_open_call(lanes[index], client, (cost, index))
 
 
 @contextmanager
-def _counted(calls: Counter[object], client: object, lane: object) -> Iterator[object]:
+def _track_open_call(calls: Counter[object], client: object, lane: object) -> Iterator[object]:
     calls[client] += 1
     try:
         yield lane
@@ -73,13 +79,15 @@ def _counted(calls: Counter[object], client: object, lane: object) -> Iterator[o
             del calls[client]
 
 
-def _cost_of(request: Any) -> Cost | None:
+def _estimate_request_cost(request: Any) -> RequestCost | None:
     if isinstance(request, pb.RangeRequest):
-        return Cost.SCANS if request.range_end else None
+        return RequestCost.SCANS if request.range_end else None
     if isinstance(request, pb.PutRequest):
-        return Cost.VALUES if request.prev_kv or request.ignore_value else None
+        return RequestCost.VALUES if request.prev_kv or request.ignore_value else None
     if not isinstance(request, pb.DeleteRangeRequest | pb.TxnRequest):
         return None
-    found = list(islice(parts(request), FEW_PARTS))
-    has_ranges = len(found) == FEW_PARTS or any(getattr(part, "range_end", b"") for part in found)
-    return Cost.RANGES if has_ranges else Cost.VALUES
+    messages = list(islice(iter_nested_messages(request), MAX_INLINE_MESSAGES))
+    has_ranges = len(messages) == MAX_INLINE_MESSAGES or any(
+        getattr(message, "range_end", b"") for message in messages
+    )
+    return RequestCost.RANGES if has_ranges else RequestCost.VALUES

@@ -11,59 +11,61 @@ from typing import Any, Final
 from google.protobuf.message import Message
 
 from kvorum.common import errors
-from kvorum.member.server.places import Places
+from kvorum.member.server.places import JobLimiter
 
-FEW_PARTS: Final = 32
+MAX_INLINE_MESSAGES: Final = 32
 """This many parts are handled at once."""
-STEP_PARTS: Final = 256
+MESSAGES_PER_STEP: Final = 256
 """Further ones are handled in steps of this size, which take about a millisecond."""
-MAX_REQUEST_PARTS: Final = 100_000
+MAX_NESTED_MESSAGES: Final = 100_000
 """Far more than a member accepts, unless its ``--max-txn-ops`` is over 10,000."""
 
 
-def parts(message: Message, most: int = sys.maxsize) -> Iterator[Any]:
+def iter_nested_messages(message: Message, limit: int = sys.maxsize) -> Iterator[Any]:
     """Iterate over a message and all messages inside it. Raises errors.TooManyOps as soon as it is
-    known that there are more than ``most``."""
-    levels: list[Iterator[Any]] = [iter((message,))]
-    while levels:
-        if (part := next(levels[-1], None)) is None:
-            levels.pop()
+    known that there are more than ``limit``."""
+    stack: list[Iterator[Any]] = [iter((message,))]
+    while stack:
+        if (current := next(stack[-1], None)) is None:
+            stack.pop()
             continue
-        yield part
-        for field, value in part.ListFields():
+        yield current
+        for field, value in current.ListFields():
             if field.message_type is not None:
-                inner = (value,) if isinstance(value, Message) else value
-                most -= len(inner)
-                levels.append(iter(inner))
-        if most < 0:
+                children = (value,) if isinstance(value, Message) else value
+                limit -= len(children)
+                stack.append(iter(children))
+        if limit < 0:
             raise errors.TooManyOps
 
 
-class Rewriter:
+class MessageRewriter:
     """Takes one step per turn of the event loop, for which the clients take turns."""
 
     def __init__(self) -> None:
-        self._steps = Places(1, sys.maxsize)  # the calls of each client are limited already
+        self._step_limiter = JobLimiter(
+            1, sys.maxsize
+        )  # the calls of each client are limited already
 
     async def rewrite(
-        self, remaining: Iterator[Any], change: Callable[[Any], None], client: object
+        self, remaining: Iterator[Any], transform: Callable[[Any], None], client: object
     ) -> None:
-        """Call ``change`` with each of the `parts` of a message. Raises errors.TooManyOps."""
-        has_more = _change_some(remaining, change, FEW_PARTS)
+        """Call ``transform`` with each of the `iter_nested_messages` of a message. Raises errors.TooManyOps."""
+        has_more = _rewrite_batch(remaining, transform, MAX_INLINE_MESSAGES)
         while has_more:
-            await self.wait_for_turn(client)
-            has_more = _change_some(remaining, change, STEP_PARTS)
+            await self.yield_to_other_clients(client)
+            has_more = _rewrite_batch(remaining, transform, MESSAGES_PER_STEP)
 
-    async def wait_for_turn(self, client: object) -> None:
+    async def yield_to_other_clients(self, client: object) -> None:
         """Return when this client may take a step, such as copying a large message."""
-        async with self._steps.one_for(client):
+        async with self._step_limiter.acquire_slot(client):
             await asyncio.sleep(0)
 
 
-def _change_some(remaining: Iterator[Any], change: Callable[[Any], None], count: int) -> bool:
+def _rewrite_batch(remaining: Iterator[Any], transform: Callable[[Any], None], count: int) -> bool:
     """Change up to ``count`` parts. Return whether there may be more."""
-    done = 0
-    for part in islice(remaining, count):
-        change(part)
-        done += 1
-    return done == count
+    processed = 0
+    for message in islice(remaining, count):
+        transform(message)
+        processed += 1
+    return processed == count

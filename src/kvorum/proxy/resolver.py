@@ -13,11 +13,11 @@ from typing import Final
 
 from google.protobuf.message import Message
 
-from kvorum.client.errors import NO_TOKEN
-from kvorum.client.methods import AUTHENTICATE, GRANT, KEEP_ALIVE, PUT, RANGE
+from kvorum.client.errors import INVALID_TOKEN_MESSAGES
+from kvorum.client.methods import AUTHENTICATE, KEEP_ALIVE, LEASE_GRANT, PUT, RANGE
 from kvorum.common.h2.client.connection import Metadata
 from kvorum.common.h2.core.status import RpcError
-from kvorum.common.keyranges import below
+from kvorum.common.keyranges import prefix_range
 from kvorum.common.log import get_logger
 from kvorum.common.pb import etcdserverpb as pb
 
@@ -27,27 +27,29 @@ lg = get_logger()
 
 
 @dataclass(eq=False)
-class Resolver:
-    """``address`` is this proxy's. ``prefix`` is empty if it does not register. ``ask`` makes a
+class ProxyRegistry:
+    """``address`` is this proxy's. ``prefix`` is empty if it does not register. ``send_request`` makes a
     call as a client would. The proxy logs in as ``user`` if the cluster requires it."""
 
-    ask: Callable[[str, Message, Metadata], Awaitable[bytes]] = field(repr=False)
+    send_request: Callable[[str, Message, Metadata], Awaitable[bytes]] = field(repr=False)
     address: str
     prefix: str
     user: str = ""
     password: str = field(default="", repr=False)
-    _login: Metadata = field(default=(), repr=False)
+    _auth_metadata: Metadata = field(default=(), repr=False)
 
-    async def members(self, metadata: Metadata) -> pb.MemberListResponse:
+    async def list_proxies(self, metadata: Metadata) -> pb.MemberListResponse:
         """Return the registered proxies as members, or else this one, so that clients that follow
         the member list stay with the proxies. ``metadata`` is the client's. Raises RpcError."""
         response = pb.MemberListResponse()
         if self.prefix:
-            key, end = below(f"{self.prefix}/".encode())
+            key, end = prefix_range(f"{self.prefix}/".encode())
             request = pb.RangeRequest(key=key, range_end=end)
             # With a user of its own, the proxy does not need clients to have this permission.
-            ask = self._ask_as_proxy if self.user else partial(self._ask_as_client, metadata)
-            for kv in pb.RangeResponse.FromString(await ask(RANGE.path, request)).kvs:
+            send = (
+                self._request_as_proxy if self.user else partial(self._request_as_client, metadata)
+            )
+            for kv in pb.RangeResponse.FromString(await send(RANGE.path, request)).kvs:
                 with suppress(ValueError, LookupError, TypeError):  # not written by a proxy
                     entry = json.loads(kv.value)
                     name, urls = json.loads(entry["Metadata"])["name"], [entry["Addr"]]
@@ -56,43 +58,53 @@ class Resolver:
             response.members.add(name=socket.gethostname(), clientURLs=[self.address])
         return response
 
-    async def register(self, ttl: int) -> None:
+    async def keep_registered(self, ttl: int) -> None:
         """Keep this proxy's address below the prefix, with a lease of ``ttl`` seconds."""
         while True:
             try:
-                await self._register_once(ttl)
+                await self._register_and_renew_lease(ttl)
             except RpcError as error:
-                hint = {"hint": "set --resolver-user"} if error.message in NO_TOKEN else {}
+                hint = (
+                    {"hint": "set --resolver-user"}
+                    if error.message in INVALID_TOKEN_MESSAGES
+                    else {}
+                )
                 lg.warn("failed to register gRPC proxy", error=error, **hint)
             await asyncio.sleep(RETRY_SECONDS)
 
-    async def _register_once(self, ttl: int) -> None:
+    async def _register_and_renew_lease(self, ttl: int) -> None:
         """Register, and return when the lease is gone. Raises RpcError."""
-        compact = partial(json.dumps, separators=(",", ":"))
-        entry = {"Op": 0, "Addr": self.address, "Metadata": compact({"name": socket.gethostname()})}
-        key, value = f"{self.prefix}/{self.address}".encode(), compact(entry).encode()
-        granted = await self._ask_as_proxy(GRANT.path, pb.LeaseGrantRequest(TTL=ttl))
-        lease = pb.LeaseGrantResponse.FromString(granted).ID
-        await self._ask_as_proxy(PUT.path, pb.PutRequest(key=key, value=value, lease=lease))
+        to_json = partial(json.dumps, separators=(",", ":"))
+        entry = {"Op": 0, "Addr": self.address, "Metadata": to_json({"name": socket.gethostname()})}
+        key, value = f"{self.prefix}/{self.address}".encode(), to_json(entry).encode()
+        grant_response = await self._request_as_proxy(
+            LEASE_GRANT.path, pb.LeaseGrantRequest(TTL=ttl)
+        )
+        lease = pb.LeaseGrantResponse.FromString(grant_response).ID
+        await self._request_as_proxy(PUT.path, pb.PutRequest(key=key, value=value, lease=lease))
         lg.info("registered gRPC proxy with lease", addr=self.address, lease_ttl=ttl)
         while True:
-            renewed = await self._ask_as_proxy(KEEP_ALIVE.path, pb.LeaseKeepAliveRequest(ID=lease))
-            if pb.LeaseKeepAliveResponse.FromString(renewed).TTL <= 0:
+            renewal = await self._request_as_proxy(
+                KEEP_ALIVE.path, pb.LeaseKeepAliveRequest(ID=lease)
+            )
+            if pb.LeaseKeepAliveResponse.FromString(renewal).TTL <= 0:
                 return
             await asyncio.sleep(ttl / 3)
 
-    async def _ask_as_client(self, metadata: Metadata, path: str, request: Message) -> bytes:
+    async def _request_as_client(self, metadata: Metadata, path: str, request: Message) -> bytes:
         copy = type(request)()
         copy.CopyFrom(request)  # the call may add the namespace
-        return await self.ask(path, copy, metadata)
+        return await self.send_request(path, copy, metadata)
 
-    async def _ask_as_proxy(self, path: str, request: Message) -> bytes:
+    async def _request_as_proxy(self, path: str, request: Message) -> bytes:
         try:
-            return await self._ask_as_client(self._login, path, request)
+            return await self._request_as_client(self._auth_metadata, path, request)
         except RpcError as error:
-            if not self.user or error.message not in NO_TOKEN:
+            if not self.user or error.message not in INVALID_TOKEN_MESSAGES:
                 raise
         login = pb.AuthenticateRequest(name=self.user, password=self.password)
-        response = pb.AuthenticateResponse.FromString(await self.ask(AUTHENTICATE.path, login, ()))
-        self._login = (("token", response.token),)
-        return await self._ask_as_client(self._login, path, request)
+        response = pb.AuthenticateResponse.FromString(
+            await self.send_request(AUTHENTICATE.path, login, ())
+        )
+        self._auth_metadata = (("token", response.token),)
+        return await self._request_as_client(self._auth_metadata, path, request)

@@ -20,34 +20,34 @@ from kvorum.recipes.aio.barriers import AsyncBarrier
 from kvorum.recipes.aio.counters import AsyncCounter
 from kvorum.recipes.aio.limiters import AsyncRateLimiter
 from kvorum.recipes.aio.locks import AsyncReadWriteLock, AsyncSemaphore
-from kvorum.recipes.aio.partitions import AsyncPartitions, AsyncShare
+from kvorum.recipes.aio.partitions import AsyncPartitionAssignment, AsyncPartitions
 from kvorum.recipes.aio.queues import AsyncQueue
 from kvorum.recipes.blocking.barriers import Barrier
 from kvorum.recipes.blocking.counters import Counter
 from kvorum.recipes.blocking.limiters import RateLimiter
 from kvorum.recipes.blocking.locks import ReadWriteLock, Semaphore
-from kvorum.recipes.blocking.partitions import Partitions, Share
+from kvorum.recipes.blocking.partitions import PartitionAssignment, Partitions
 from kvorum.recipes.blocking.queues import Queue
-from kvorum.recipes.places import Job, Partition, Place
+from kvorum.recipes.places import Claim, Job, Partition
 
 __all__ = [
     "AsyncBarrier",
     "AsyncCounter",
+    "AsyncPartitionAssignment",
     "AsyncPartitions",
     "AsyncQueue",
     "AsyncRateLimiter",
     "AsyncReadWriteLock",
     "AsyncSemaphore",
-    "AsyncShare",
     "Barrier",
+    "Claim",
     "Counter",
     "Job",
     "Partition",
+    "PartitionAssignment",
     "Partitions",
-    "Place",
     "Queue",
     "RateLimiter",
     "ReadWriteLock",
     "Semaphore",
-    "Share",
 ]

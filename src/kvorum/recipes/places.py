@@ -11,7 +11,7 @@ from kvorum.client.data import V_co
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class Claim:
     """A place that the program holds, with its lease.
 
     A program that was frozen may lose its place without noticing, and continue. To prevent late
@@ -43,7 +43,7 @@ class Place:
 
 
 @dataclass(frozen=True, slots=True)
-class Partition(Place):
+class Partition(Claim):
     """A partition that this worker is responsible for."""
 
     number: int
@@ -57,7 +57,7 @@ class Partition(Place):
         return self.lease.held and self._tokens.get(self.number) == self.token
 
 
-class Job(Place, Generic[V_co]):
+class Job(Claim, Generic[V_co]):
     """A job that this worker is doing."""
 
     __slots__ = ()

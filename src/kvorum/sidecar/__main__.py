@@ -15,20 +15,20 @@ from typing import Final
 
 from kvorum.common import log
 from kvorum.member.ipc.connection import ProcessConnection
-from kvorum.sidecar.functions import SidecarFunctions
+from kvorum.sidecar.functions import SidecarIpcHandlers
 
 NICENESS: Final = 10
 """Gives priority to the server process."""
-HEAD_START: Final = 1.0
+STARTUP_CPU_SECONDS: Final = 1.0
 """Seconds of CPU time that the process may use before its session gets the low priority. It loads
 most of its modules for the first request, and an operator may be waiting for that."""
-MAX_MEMORY: Final = 1 << 30
+MAX_MEMORY_BYTES: Final = 1 << 30
 """Bytes. Mapped files do not count."""
-_DEATH_SIGNAL: Final = 1
+_PR_SET_PDEATHSIG: Final = 1
 """The option PR_SET_PDEATHSIG of prctl(2)."""
 
 
-class _ServerLog:
+class _LogForwarder:
     """Sends log lines to the server process, which writes them to the member's log."""
 
     dropped = 0
@@ -37,40 +37,40 @@ class _ServerLog:
         self._connection = connection
 
     def write(self, line: bytes, level: str) -> None:
-        self._connection.tell("log", line)
+        self._connection.notify("log", line)
 
     def close(self) -> None: ...
 
 
-async def _observe(fd: int) -> None:
-    loop, ended, observer = asyncio.get_running_loop(), asyncio.Event(), SidecarFunctions()
-    connection = ProcessConnection(loop, observer.handlers(), ended.set)
-    observer.server = connection
+async def _run_sidecar(fd: int) -> None:
+    loop, closed, sidecar = asyncio.get_running_loop(), asyncio.Event(), SidecarIpcHandlers()
+    connection = ProcessConnection(loop, sidecar.build_dispatch_table(), closed.set)
+    sidecar.server = connection
     await loop.create_connection(lambda: connection, sock=socket.socket(fileno=fd))
-    log.take_over(_ServerLog(connection))
-    await ended.wait()
+    log.redirect_log(_LogForwarder(connection))
+    await closed.wait()
     # Nothing here has to be finished, and a thread could delay the exit.
     os._exit(0)
 
 
-def _lower_session(*_: object) -> None:
+def _lower_session_priority(*_: object) -> None:
     """Give this session a low priority. Many kernels divide the CPU among sessions first, and apply
     a process's priority only within its session ("The autogroup feature" in sched(7))."""
     if os.getsid(0) == os.getpid():
-        with suppress(OSError), open("/proc/self/autogroup", "w") as session:
-            session.write(str(NICENESS))
+        with suppress(OSError), open("/proc/self/autogroup", "w") as autogroup:
+            autogroup.write(str(NICENESS))
 
 
 def main(fd: str) -> None:
     os.nice(NICENESS)
     if sys.platform == "linux":
         # If this process loops forever, it does not notice that the server has exited.
-        ctypes.CDLL(None).prctl(_DEATH_SIGNAL, signal.SIGKILL)
-        signal.signal(signal.SIGPROF, _lower_session)
-        signal.setitimer(signal.ITIMER_PROF, HEAD_START)
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        signal.signal(signal.SIGPROF, _lower_session_priority)
+        signal.setitimer(signal.ITIMER_PROF, STARTUP_CPU_SECONDS)
         # macOS rejects a limit this low, because it counts the whole address space.
-        resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY, MAX_MEMORY))
-    asyncio.run(_observe(int(fd)))
+        resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY_BYTES, MAX_MEMORY_BYTES))
+    asyncio.run(_run_sidecar(int(fd)))
 
 
 if __name__ == "__main__":

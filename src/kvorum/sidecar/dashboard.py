@@ -22,117 +22,122 @@ from kvorum.common.h2.server.http import (
     Headers,
     HttpResponse,
     accepts_gzip,
-    method_not_allowed,
-    not_found,
+    method_not_allowed_response,
+    not_found_response,
 )
 
-FILES: Final = Path(__file__).with_name("ui")
-PREFIX: Final = "/ui/"
-FIRST: Final = "index.html"
-NAMELESS: Final = re.compile("etcd-cluster|[0-9a-f]{16}")
+UI_DIRECTORY: Final = Path(__file__).with_name("ui")
+URL_PREFIX: Final = "/ui/"
+INDEX_FILE: Final = "index.html"
+DEFAULT_TOKEN_PATTERN: Final = re.compile("etcd-cluster|[0-9a-f]{16}")
 """Cluster tokens that nobody has chosen: the default, and those created by ``kvorum up``."""
 
-_SCRIPT: Final = "text/javascript; charset=utf-8"
-_TYPES: Final = {
+_JAVASCRIPT_TYPE: Final = "text/javascript; charset=utf-8"
+_CONTENT_TYPES: Final = {
     ".css": "text/css; charset=utf-8",
     ".html": "text/html; charset=utf-8",
-    ".js": _SCRIPT,
-    ".mjs": _SCRIPT,
+    ".js": _JAVASCRIPT_TYPE,
+    ".mjs": _JAVASCRIPT_TYPE,
     ".svg": "image/svg+xml",
     ".txt": "text/plain; charset=utf-8",
     ".woff2": "font/woff2",
 }
 """The content type for each file extension. Files with other extensions are not served."""
-_PACKED_ALREADY: Final = ".woff2"
+_PRECOMPRESSED_SUFFIX: Final = ".woff2"
 
 _IMPORT_MAP: Final = re.compile(r'<script type="importmap">(.*?)</script>', re.DOTALL)
 """The import map tells a browser which file ``import "preact"`` refers to. It must be part of the
 page."""
-_POLICY: Final = (
+_CONTENT_SECURITY_POLICY: Final = (
     "default-src 'none'; script-src 'self' 'sha256-{digest}'; style-src 'self'; font-src 'self'; "
     "img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; "
     "frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
 )
 
 
-class _Page(NamedTuple):
-    """A file in the form in which it is sent. ``packed`` is its body, compressed with gzip if
-    ``is_packed``."""
+class _StaticFile(NamedTuple):
+    """A file in the form in which it is sent. ``body`` is its body, compressed with gzip if
+    ``is_gzipped``."""
 
-    packed: bytes
-    is_packed: bool
-    tag: str
+    body: bytes
+    is_gzipped: bool
+    etag: str
     headers: Headers
 
 
 class Dashboard:
-    """Serves requests for paths under `PREFIX`."""
+    """Serves requests for paths under `URL_PREFIX`."""
 
     def __init__(self, config: ServerConfig) -> None:
         """Read and compress the files, which takes a moment."""
         token = config.initial_cluster_token
-        names = {
-            "cluster": "Kvorum" if NAMELESS.fullmatch(token) else token,
+        variables = {
+            "cluster": "Kvorum" if DEFAULT_TOKEN_PATTERN.fullmatch(token) else token,
             "member": config.name,
             "mode": config.ui,
         }
-        self._pages = _read(FILES, names)
+        self._files = _load_static_files(UI_DIRECTORY, variables)
 
-    def show(self, method: str, path: str, known: str, accepted: str) -> HttpResponse:
-        """Return a file. ``known`` and ``accepted`` are the headers If-None-Match and
+    def serve_file(
+        self, method: str, path: str, if_none_match: str, accept_encoding: str
+    ) -> HttpResponse:
+        """Return a file. ``if_none_match`` and ``accept_encoding`` are the headers If-None-Match and
         Accept-Encoding."""
         if method != "GET":
-            return method_not_allowed("GET")
-        page = self._pages.get(path.removeprefix(PREFIX) or FIRST)
-        if page is None:
-            return not_found()
+            return method_not_allowed_response("GET")
+        file = self._files.get(path.removeprefix(URL_PREFIX) or INDEX_FILE)
+        if file is None:
+            return not_found_response()
         # The header may contain several tags.
-        if page.tag in known:
-            return HttpResponse(304, b"", page.headers)
-        if not page.is_packed:
-            return HttpResponse(200, page.packed, page.headers)
-        if accepts_gzip(accepted):
-            return HttpResponse(200, page.packed, [*page.headers, ("Content-Encoding", "gzip")])
-        return HttpResponse(200, gzip.decompress(page.packed), page.headers)
+        if file.etag in if_none_match:
+            return HttpResponse(304, b"", file.headers)
+        if not file.is_gzipped:
+            return HttpResponse(200, file.body, file.headers)
+        if accepts_gzip(accept_encoding):
+            return HttpResponse(200, file.body, [*file.headers, ("Content-Encoding", "gzip")])
+        return HttpResponse(200, gzip.decompress(file.body), file.headers)
 
 
-def _read(folder: Path, names: dict[str, str]) -> dict[str, _Page]:
-    """Return all files by their paths below ``folder``. The ``names`` are inserted into the first
+def _load_static_files(directory: Path, variables: dict[str, str]) -> dict[str, _StaticFile]:
+    """Return all files by their paths below ``directory``. The ``variables`` are inserted into the first
     page."""
     bodies = {
-        str(path.relative_to(folder)): path.read_bytes()
-        for path in folder.rglob("*")
-        if path.suffix in _TYPES
+        str(path.relative_to(directory)): path.read_bytes()
+        for path in directory.rglob("*")
+        if path.suffix in _CONTENT_TYPES
     }
-    first = Template(bodies[FIRST].decode())
-    shown = first.substitute({name: escape(text) for name, text in names.items()})
-    bodies[FIRST] = shown.encode()
-    found = _IMPORT_MAP.search(shown)
-    assert found is not None, "the page has an import map"
-    digest = b64encode(sha256(found[1].encode()).digest()).decode()
-    safety = [
-        ("Content-Security-Policy", _POLICY.format(digest=digest)),
+    template = Template(bodies[INDEX_FILE].decode())
+    html = template.substitute({name: escape(text) for name, text in variables.items()})
+    bodies[INDEX_FILE] = html.encode()
+    match = _IMPORT_MAP.search(html)
+    assert match is not None, "the page has an import map"
+    digest = b64encode(sha256(match[1].encode()).digest()).decode()
+    security_headers = [
+        ("Content-Security-Policy", _CONTENT_SECURITY_POLICY.format(digest=digest)),
         ("Cross-Origin-Resource-Policy", "same-origin"),
         ("Referrer-Policy", "no-referrer"),
         ("X-Frame-Options", "DENY"),
         NO_SNIFF,
     ]
-    return {name: _page(Path(name).suffix, body, safety) for name, body in bodies.items()}
+    return {
+        name: _build_static_file(Path(name).suffix, body, security_headers)
+        for name, body in bodies.items()
+    }
 
 
-def _page(suffix: str, body: bytes, safety: Headers) -> _Page:
+def _build_static_file(suffix: str, body: bytes, security_headers: Headers) -> _StaticFile:
     # A weak tag (``W/``), because the compressed and the plain form of a file share it (RFC 9110,
     # section 8.8.1).
-    tag = f'W/"{sha256(body).hexdigest()[:20]}"'
+    etag = f'W/"{sha256(body).hexdigest()[:20]}"'
     headers = [
-        ("Content-Type", _TYPES[suffix]),
+        ("Content-Type", _CONTENT_TYPES[suffix]),
         # Browsers revalidate each file, and get a 304 if it is unchanged. So no old files remain
         # after an upgrade.
         ("Cache-Control", "no-cache"),
-        ("ETag", tag),
+        ("ETag", etag),
         ("Vary", "Accept-Encoding"),
-        *safety,
+        *security_headers,
     ]
-    if suffix == _PACKED_ALREADY:
-        return _Page(body, False, tag, headers)
-    return _Page(gzip.compress(body, 9), True, tag, headers)
+    if suffix == _PRECOMPRESSED_SUFFIX:
+        return _StaticFile(body, False, etag, headers)
+    return _StaticFile(gzip.compress(body, 9), True, etag, headers)

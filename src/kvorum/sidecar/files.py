@@ -7,78 +7,82 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.common.types import Revision
-from kvorum.member.backend import FILE_NAME, INDEX_NAME, ReadView
-from kvorum.member.backend.foreign import ForeignDatabase, ForeignTables
+from kvorum.member.backend import DB_FILE_NAME, INDEX_FILE_NAME, ReadView
+from kvorum.member.backend.foreign import ReadOnlyDatabase, ReadOnlyIndexFile
 from kvorum.member.mvcc.reading import StoreReader
-from kvorum.member.mvcc.replica import Replica
-from kvorum.member.mvcc.stored import TABLES
-from kvorum.sidecar.insight.known import ServerProcess
+from kvorum.member.mvcc.replica import ReadOnlyStore
+from kvorum.member.mvcc.stored import INDEX_TABLES
+from kvorum.sidecar.insight.known import ServerProcessClient
 
-FRESH: Final = 1.0
-"""Seconds for which `MemberFiles.look` returns the same state."""
-KEPT: Final = 10.0
+MAX_STALENESS_SECONDS: Final = 1.0
+"""Seconds for which `MemberDatabaseReader.get_recent_store` returns the same state."""
+IDLE_RELEASE_SECONDS: Final = 10.0
 """Seconds after which the files are released, because the database cannot reuse pages that are
 being read."""
 
 
-class MemberFiles:
-    """Implements `kvorum.sidecar.insight.known.Files`. ``folder`` contains the database."""
+class MemberDatabaseReader:
+    """Implements `kvorum.sidecar.insight.known.StoreProvider`. ``directory`` contains the database."""
 
-    def __init__(self, folder: Path, server: ServerProcess) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, server: ServerProcessClient) -> None:
+        self._directory = directory
         self._server = server
-        self._replica: Replica | None = None
-        self._refreshed = -KEPT
+        self._reader: ReadOnlyStore | None = None
+        self._refreshed_at = -IDLE_RELEASE_SECONDS
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
 
     @property
     def store(self) -> StoreReader:
-        return self._opened().store
+        return self._require_reader().store
 
-    def _opened(self) -> Replica:
-        assert self._replica is not None, "the files were never refreshed"
-        return self._replica
+    def _require_reader(self) -> ReadOnlyStore:
+        assert self._reader is not None, "the files were never refreshed"
+        return self._reader
 
     def open(self) -> None:
         """Open the database. The server makes sure that it is not replaced at the same time."""
-        database = ForeignDatabase(self._folder / FILE_NAME)
-        if self._replica is None:
-            self._replica = Replica(database, ForeignTables(self._folder / INDEX_NAME, TABLES))
+        database = ReadOnlyDatabase(self._directory / DB_FILE_NAME)
+        if self._reader is None:
+            self._reader = ReadOnlyStore(
+                database, ReadOnlyIndexFile(self._directory / INDEX_FILE_NAME, INDEX_TABLES)
+            )
         else:
-            self._replica.use(database)
+            self._reader.switch_database(database)
 
     async def refresh(self) -> StoreReader:
-        await self._server.ask("commit")
-        return await self._renew()
+        await self._server.request("commit")
+        return await self._reload_store()
 
     @property
-    def committed(self) -> Revision:
+    def committed_revision(self) -> Revision:
         return self.store.rev
 
-    async def look(self) -> StoreReader:
-        if self._loop.time() < self._refreshed + FRESH:
+    async def get_recent_store(self) -> StoreReader:
+        if self._loop.time() < self._refreshed_at + MAX_STALENESS_SECONDS:
             return self.store
-        return await self._renew()
+        return await self._reload_store()
 
-    async def _renew(self) -> StoreReader:
+    async def _reload_store(self) -> StoreReader:
         # A defragmentation, or a snapshot from the leader, replaces the file.
-        while self._replica is None or not self._replica.is_current():
-            await self._server.ask("open files")
-        self._replica.refresh()
-        self._refreshed = self._loop.time()
+        while self._reader is None or not self._reader.is_database_current():
+            await self._server.request("open files")
+        self._reader.refresh()
+        self._refreshed_at = self._loop.time()
         if self._timer is None:
-            self._timer = self._loop.call_later(KEPT, self._rest)
-        return self._replica.store
+            self._timer = self._loop.call_later(IDLE_RELEASE_SECONDS, self._release_if_idle)
+        return self._reader.store
 
-    def _rest(self) -> None:
-        left = self._refreshed + KEPT - self._loop.time()
-        self._timer = self._loop.call_later(left, self._rest) if left > 0 else None
+    def _release_if_idle(self) -> None:
+        remaining = self._refreshed_at + IDLE_RELEASE_SECONDS - self._loop.time()
+        self._timer = (
+            self._loop.call_later(remaining, self._release_if_idle) if remaining > 0 else None
+        )
         if self._timer is None:
-            self._opened().rest()
+            self._require_reader().end_transactions()
 
-    def used(self) -> int:
-        return self._opened().database.sizes().in_use
+    def get_used_bytes(self) -> int:
+        return self._require_reader().database.sizes().in_use
 
-    def view(self) -> ReadView:
-        return ReadView(self._opened().database)
+    def open_view(self) -> ReadView:
+        return ReadView(self._require_reader().database)

@@ -11,93 +11,97 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from kvorum.common.config import ServerConfig
-from kvorum.member.ipc.connection import Function
-from kvorum.member.ipc.observed import read_report
-from kvorum.sidecar.files import MemberFiles
-from kvorum.sidecar.insight.insight import Insight, PlainResponse
-from kvorum.sidecar.insight.known import Files, Known
+from kvorum.member.ipc.connection import MessageHandler
+from kvorum.member.ipc.observed import decode_activity_report
+from kvorum.sidecar.files import MemberDatabaseReader
+from kvorum.sidecar.insight.insight import HttpResponseTuple, InsightService
+from kvorum.sidecar.insight.known import SidecarContext, StoreProvider
 
 if TYPE_CHECKING:
-    from kvorum.sidecar.backup.running import MemberBackups
+    from kvorum.sidecar.backup.running import MemberBackupService
     from kvorum.sidecar.dashboard import Dashboard
-    from kvorum.sidecar.insight.known import ServerProcess
+    from kvorum.sidecar.insight.known import ServerProcessClient
 
 
-class SidecarFunctions:
-    """Everything in the sidecar process. It is created by `begin`, the first function that the
+class SidecarIpcHandlers:
+    """Everything in the sidecar process. It is created by `start`, the first function that the
     server calls. ``unix_time`` returns seconds since 1970."""
 
     def __init__(self, unix_time: Callable[[], float] = time.time) -> None:
-        self.server: ServerProcess
-        self.insight: Insight
-        self.files: Files | None = None
+        self.server: ServerProcessClient
+        self.insight: InsightService
+        self.files: StoreProvider | None = None
         """How to read the store. By default, from the member's files."""
         self._unix_time = unix_time
-        self._backups: MemberBackups | None = None
+        self._backups: MemberBackupService | None = None
         self._dashboard: Dashboard | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
 
-    def handlers(self) -> Mapping[str, Function]:
+    def build_dispatch_table(self) -> Mapping[str, MessageHandler]:
         return {
-            "begin": self.begin,
-            "observed": self.observe,
-            "answer": lambda *request: self.insight.answer(*request),
-            "tell": lambda *request: self.insight.tell(*request),
-            "show": self.show,
-            "open files": self.open_files,
-            "compacting": self.compacting,
+            "begin": self.start,
+            "observed": self.on_server_report,
+            "answer": lambda *request: self.insight.handle_client_request(*request),
+            "tell": lambda *request: self.insight.handle_peer_request(*request),
+            "show": self.serve_dashboard_file,
+            "open files": self.open_database,
+            "compacting": self.wait_until_safe_to_compact,
         }
 
-    def begin(self, config: bytes, identity: tuple[int, int, float], told: int) -> None:
+    def start(
+        self, config: bytes, identity: tuple[int, int, float], last_logged_report: int
+    ) -> None:
         """Start to observe the member with these settings."""
         settings: ServerConfig = pickle.loads(config)
-        known = Known(
+        context = SidecarContext(
             settings,
             identity,
             server=self.server,
-            files=self.files or MemberFiles(Path(settings.snap_dir), self.server),
+            files=self.files or MemberDatabaseReader(Path(settings.snap_dir), self.server),
             unix_time=self._unix_time,
         )
-        self.files = known.files
-        self.insight = Insight(known, told)
-        self._spawn(self.insight.count())
-        self._spawn(self.insight.launches.follow())
+        self.files = context.files
+        self.insight = InsightService(context, last_logged_report)
+        self._spawn_task(self.insight.run_size_tracking())
+        self._spawn_task(self.insight.launches.run())
         if settings.backup_to:
-            from kvorum.sidecar.backup.running import MemberBackups
+            from kvorum.sidecar.backup.running import MemberBackupService
 
-            self.insight.backups = self._backups = MemberBackups(self.insight)
-            self._spawn(self._backups.run())
+            self.insight.backups = self._backups = MemberBackupService(self.insight)
+            self._spawn_task(self._backups.run())
 
-    def _spawn(self, work: Any) -> None:
-        task = asyncio.get_running_loop().create_task(work)
+    def _spawn_task(self, coro: Any) -> None:
+        task = asyncio.get_running_loop().create_task(coro)
         self._tasks.add(task)
 
-    def observe(self, report: bytes) -> None:
+    def on_server_report(self, data: bytes) -> None:
         """Record a report of the server."""
-        observed = read_report(marshal.loads(report))
-        self.insight.observe(observed)
+        report = decode_activity_report(marshal.loads(data))
+        self.insight.observe(report)
         if self._backups is not None:
-            self._backups.observe(observed)
-        self.server.tell("heard", observed.number)
+            self._backups.on_server_report(report)
+        self.server.notify("heard", report.sequence)
 
-    async def show(self, method: str, path: str, known: str, accepted: str) -> PlainResponse:
+    async def serve_dashboard_file(
+        self, method: str, path: str, if_none_match: str, accept_encoding: str
+    ) -> HttpResponseTuple:
         """Return a file of the dashboard."""
         if self._dashboard is None:
             from kvorum.sidecar.dashboard import Dashboard
 
-            self._dashboard = await asyncio.to_thread(Dashboard, self.insight.known.config)
-        found = self._dashboard.show(method, path, known, accepted)
-        assert isinstance(found.body, bytes)
-        return found.status, found.body, found.headers
+            self._dashboard = await asyncio.to_thread(Dashboard, self.insight.context.config)
+        response = self._dashboard.serve_file(method, path, if_none_match, accept_encoding)
+        assert isinstance(response.body, bytes)
+        return response.status, response.body, response.headers
 
-    def open_files(self) -> None:
-        assert isinstance(self.files, MemberFiles)
+    def open_database(self) -> None:
+        assert isinstance(self.files, MemberDatabaseReader)
         self.files.open()
 
-    async def compacting(self, revision: int) -> None:
+    async def wait_until_safe_to_compact(self, revision: int) -> None:
         """Return as soon as the revisions up to this one may be deleted."""
         if self._backups is not None:
-            await self._backups.until_kept(revision)
+            await self._backups.wait_until_saved(revision)
 
     async def close(self) -> None:
         """End all tasks. The sidecar process just exits instead."""

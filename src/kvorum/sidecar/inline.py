@@ -9,66 +9,68 @@ import socket
 from kvorum.member.backend import ReadView
 from kvorum.member.ipc.connection import ProcessConnection
 from kvorum.member.mvcc.store import Store
-from kvorum.sidecar.functions import SidecarFunctions
+from kvorum.sidecar.functions import SidecarIpcHandlers
 
 
-class LiveStore:
-    """Implements `kvorum.sidecar.insight.known.Files` with the server's own store."""
+class InProcessStoreReader:
+    """Implements `kvorum.sidecar.insight.known.StoreProvider` with the server's own store."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
-        self.committed = store.rev
+        self.committed_revision = store.rev
 
     async def refresh(self) -> Store:
         revision = self.store.rev
         await self.store.backend.commit()
         # More may have been written since, which is not in a view.
-        self.committed = revision
+        self.committed_revision = revision
         return self.store
 
-    async def look(self) -> Store:
+    async def get_recent_store(self) -> Store:
         return self.store
 
-    def used(self) -> int:
+    def get_used_bytes(self) -> int:
         return self.store.backend.size_in_use()
 
-    def view(self) -> ReadView:
+    def open_view(self) -> ReadView:
         return self.store.backend.read_view()
 
 
-class Inline:
-    """Starts the sidecar of a member with this store. ``observer`` is the last one that was
+class InProcessSidecarLauncher:
+    """Starts the sidecar of a member with this store. ``handlers`` is the last one that was
     started."""
 
     def __init__(self, store: Store) -> None:
-        self.observer: SidecarFunctions
+        self.handlers: SidecarIpcHandlers
         self._store = store
 
-    async def __call__(self, connection: ProcessConnection) -> InlineSidecar:
-        loop, ended, observer = asyncio.get_running_loop(), asyncio.Event(), SidecarFunctions()
-        observer.files = LiveStore(self._store)
-        ours, theirs = socket.socketpair()
-        observer.server = other = ProcessConnection(loop, observer.handlers(), ended.set)
-        await loop.create_connection(lambda: other, sock=theirs)
-        await loop.create_connection(lambda: connection, sock=ours)
-        self.observer = observer
-        return InlineSidecar(observer, other, ended)
+    async def __call__(self, connection: ProcessConnection) -> InProcessSidecar:
+        loop, closed, handlers = asyncio.get_running_loop(), asyncio.Event(), SidecarIpcHandlers()
+        handlers.files = InProcessStoreReader(self._store)
+        server_socket, sidecar_socket = socket.socketpair()
+        handlers.server = sidecar_connection = ProcessConnection(
+            loop, handlers.build_dispatch_table(), closed.set
+        )
+        await loop.create_connection(lambda: sidecar_connection, sock=sidecar_socket)
+        await loop.create_connection(lambda: connection, sock=server_socket)
+        self.handlers = handlers
+        return InProcessSidecar(handlers, sidecar_connection, closed)
 
 
-class InlineSidecar:
+class InProcessSidecar:
     """A sidecar in this process."""
 
     def __init__(
-        self, observer: SidecarFunctions, connection: ProcessConnection, ended: asyncio.Event
+        self, handlers: SidecarIpcHandlers, connection: ProcessConnection, closed: asyncio.Event
     ) -> None:
-        self._observer = observer
+        self._handlers = handlers
         self._connection = connection
-        self._ended = ended
+        self._closed = closed
 
     def kill(self) -> None:
         self._connection.close()
 
-    async def ended(self) -> str:
-        await self._ended.wait()
-        await self._observer.close()
+    async def wait_for_exit(self) -> str:
+        await self._closed.wait()
+        await self._handlers.close()
         return "closed"

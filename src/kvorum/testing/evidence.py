@@ -32,18 +32,18 @@ from kvorum.testing.history import (
     Txn,
     TxnResult,
 )
-from kvorum.testing.kvmodel import State, agrees, execute
+from kvorum.testing.kvmodel import KeyspaceState, apply_request, results_match
 
 
-class Evidence:
+class RevisionConstraints:
     """Facts that follow from a history, from the events that watches received, and from what
     members ``applied``. The latter contains all events of some revisions, which have therefore
     changed nothing else.
 
-    - ``writer``: the operation that made a revision, if a response shows it.
+    - ``writer_by_revision``: the operation that made a revision, if a response shows it.
     - ``conflict``: how two responses contradict each other, or "" if none do.
-    - ``reach``: the highest revision that any client has seen, or 0 in a history without revisions.
-    - ``tells_all``: every result includes its revision, so none is newer than ``reach``.
+    - ``max_revision``: the highest revision that any client has seen, or 0 in a history without revisions.
+    - ``all_results_have_revisions``: every result includes its revision, so none is newer than ``max_revision``.
 
     These facts are only used to rule orders out. An order that they allow must still explain every
     result.
@@ -55,126 +55,135 @@ class Evidence:
         events: Iterable[Event],
         applied: Mapping[int, Sequence[Event]],
     ) -> None:
-        self.writer: dict[int, Operation] = {}
+        self.writer_by_revision: dict[int, Operation] = {}
         self.conflict = ""
-        self.reach = 0
-        self.tells_all = True
+        self.max_revision = 0
+        self.all_results_have_revisions = True
         self.applied = applied
         self._written: dict[int, dict[bytes, KeyValue | None]] = {}
         """The pairs that were seen to be written, by revision and key. None means a deletion."""
-        self._spans: dict[bytes, list[tuple[int, int]]] = {}
+        self._unchanged_spans: dict[bytes, list[tuple[int, int]]] = {}
         """Pairs of revisions (a, b) by key: the key was written at a, and seen unchanged at b."""
         self._reads_at: dict[int, list[Operation]] = {}
         """The reads whose results show the state at exactly this revision."""
         for operation in history:
             if operation.result is not None:
-                self._learn(operation, operation.result)
+                self._add_operation(operation, operation.result)
         for event in events:
             self._add_event(event, "as")
         for event in chain.from_iterable(applied.values()):
             self._add_event(event, "applied as")
-        self._changed = {at: {event.kv.key for event in made} for at, made in applied.items()}
-        self._unchanged = {key: _Spans(spans) for key, spans in self._spans.items()}
+        self._changed_keys = {
+            revision: {event.kv.key for event in revision_events}
+            for revision, revision_events in applied.items()
+        }
+        self._unchanged = {
+            key: _RevisionIntervalSet(spans) for key, spans in self._unchanged_spans.items()
+        }
 
-    def _learn(self, operation: Operation, result: Result) -> None:
+    def _add_operation(self, operation: Operation, result: Result) -> None:
         revision = result.revision
         request = operation.request
         if revision:
-            self.reach = max(self.reach, revision)
-            if writes(request, result):
-                self._claim(revision, operation)
+            self.max_revision = max(self.max_revision, revision)
+            if has_modified_keys(request, result):
+                self._record_revision_writer(revision, operation)
         else:
             # Without a revision in the response, the time of a read is only known if it requested
             # an old revision.
-            self.tells_all = False
+            self.all_results_have_revisions = False
         if isinstance(request, Get) and isinstance(result, GetResult):
             # Reads of an old revision, and serializable reads, show the state at another moment
             # than their own. The search compares all others at their place in the order.
             read_at = request.revision or (revision if request.serializable else 0)
             if read_at:
                 self._reads_at.setdefault(read_at, []).append(operation)
-                self.reach = max(self.reach, read_at)
+                self.max_revision = max(self.max_revision, read_at)
             seen_at = read_at or revision
         else:
             # A write may itself have changed the pairs that it returns.
             seen_at = revision - 1
-        for kv in _pairs(result):
+        for kv in _iter_result_kvs(result):
             if kv.mod:
-                self._add_written(kv.key, kv.mod, kv)
+                self._record_write(kv.key, kv.mod, kv)
                 if kv.mod < seen_at:
-                    self._spans.setdefault(kv.key, []).append((kv.mod, seen_at))
+                    self._unchanged_spans.setdefault(kv.key, []).append((kv.mod, seen_at))
 
-    def _claim(self, revision: int, operation: Operation) -> None:
-        other = self.writer.setdefault(revision, operation)
+    def _record_revision_writer(self, revision: int, operation: Operation) -> None:
+        other = self.writer_by_revision.setdefault(revision, operation)
         if other is not operation:
-            self._complain(f"two writes have revision {revision}:\n  {other}\n  {operation}")
+            self._record_conflict(f"two writes have revision {revision}:\n  {other}\n  {operation}")
 
-    def _add_event(self, event: Event, how: str) -> None:
+    def _add_event(self, event: Event, label: str) -> None:
         written = None if event.kind == "delete" else event.kv
-        self._add_written(event.kv.key, event.kv.mod, written, how)
+        self._record_write(event.kv.key, event.kv.mod, written, label)
 
-    def _add_written(self, key: bytes, revision: int, kv: KeyValue | None, how: str = "as") -> None:
-        self.reach = max(self.reach, revision)
+    def _record_write(
+        self, key: bytes, revision: int, kv: KeyValue | None, label: str = "as"
+    ) -> None:
+        self.max_revision = max(self.max_revision, revision)
         written = self._written.setdefault(revision, {})
         if written.setdefault(key, kv) != kv:
             seen = f"revision {revision} of {key!r} was seen as {written[key]}"
-            self._complain(f"{seen} and {how} {kv}")
+            self._record_conflict(f"{seen} and {label} {kv}")
 
-    def _complain(self, conflict: str) -> None:
+    def _record_conflict(self, conflict: str) -> None:
         self.conflict = self.conflict or conflict
 
-    def contradicts(self, state: State, changed: Sequence[bytes], since: float) -> str:
+    def find_contradiction(
+        self, state: KeyspaceState, changed: Sequence[bytes], since: float
+    ) -> str:
         """Return why this ``state``, made by changing the keys ``changed`` at the time ``since`` or
         later, cannot have existed. Return an empty text if nothing is known against it."""
         revision = state.revision
-        made = self._changed.get(revision)
-        if changed and made is not None and made != set(changed):
+        applied_keys = self._changed_keys.get(revision)
+        if changed and applied_keys is not None and applied_keys != set(changed):
             keys = sorted(set(changed))
-            return f"revision {revision} would change {keys}, but was applied to {sorted(made)}"
+            return f"revision {revision} would change {keys}, but was applied to {sorted(applied_keys)}"
         for key in changed:
             spans = self._unchanged.get(key)
-            if spans is not None and spans.cover(revision):
+            if spans is not None and spans.contains(revision):
                 return f"{key!r} would change at revision {revision}, but was seen unchanged"
         for key, kv in self._written.get(revision, {}).items():
-            mine = state.pairs.get(key)
-            if mine != kv:
-                return f"at revision {revision} {key!r} would be {mine}, but was seen as {kv}"
+            model_kv = state.pairs.get(key)
+            if model_kv != kv:
+                return f"at revision {revision} {key!r} would be {model_kv}, but was seen as {kv}"
         for operation in self._reads_at.get(revision, ()):
             if operation.end < since:
                 return f"revision {revision} did not exist yet when it was read: {operation}"
-            if not _holds_at(state, operation):
+            if not _is_read_consistent_with_state(state, operation):
                 return f"the state at revision {revision} does not match what was read: {operation}"
         return ""
 
 
-def out_of_order(history: Iterable[Operation]) -> list[Operation]:
+def find_revision_order_violation(history: Iterable[Operation]) -> list[Operation]:
     """Return two operations that prove a history wrong without a search, or an empty list.
 
     The second operation started after the first had ended. Yet its response has an older revision,
     or the same one although it wrote something.
     """
-    told = [(op, op.result) for op in history if op.result is not None and op.result.revision]
+    completed = [(op, op.result) for op in history if op.result is not None and op.result.revision]
     # A serializable read may return an old state.
-    told = [each for each in told if not is_serializable(each[0].request)]
-    ended = sorted(told, key=lambda each: each[0].end)
+    completed = [pair for pair in completed if not is_serializable_read(pair[0].request)]
+    ended = sorted(completed, key=lambda pair: pair[0].end)
     newest: list[Operation] = []
-    revision = place = 0
-    for operation, result in sorted(told, key=lambda each: each[0].start):
-        while place < len(ended) and ended[place][0].end < operation.start:
-            if ended[place][1].revision > revision:
-                newest, revision = [ended[place][0]], ended[place][1].revision
-            place += 1
-        if newest and result.revision < revision + writes(operation.request, result):
+    revision = index = 0
+    for operation, result in sorted(completed, key=lambda pair: pair[0].start):
+        while index < len(ended) and ended[index][0].end < operation.start:
+            if ended[index][1].revision > revision:
+                newest, revision = [ended[index][0]], ended[index][1].revision
+            index += 1
+        if newest and result.revision < revision + has_modified_keys(operation.request, result):
             return [*newest, operation]
     return []
 
 
-def is_serializable(request: Request) -> bool:
+def is_serializable_read(request: Request) -> bool:
     """Whether a request is a read whose result can be any earlier state."""
     return isinstance(request, Get) and request.serializable
 
 
-class _Spans:
+class _RevisionIntervalSet:
     """Spans of revisions. Each one starts after its first revision and includes its last: (first,
     last]."""
 
@@ -185,39 +194,39 @@ class _Spans:
         # and (1, 7], the lasts are 5 and 7, and the firsts 1 and 1.
         self._firsts = list(accumulate((first for first, _ in reversed(spans)), min))[::-1]
 
-    def cover(self, revision: int) -> bool:
+    def contains(self, revision: int) -> bool:
         """Whether the revision is in one of the spans."""
-        place = bisect_left(self._lasts, revision)
-        return place < len(self._lasts) and self._firsts[place] < revision
+        index = bisect_left(self._lasts, revision)
+        return index < len(self._lasts) and self._firsts[index] < revision
 
 
-class Makers:
+class CandidateWriterIndex:
     """Finds the operations that may have made a revision, based on the events that were applied at
     it. Operations are numbered by their position in the sequence."""
 
     def __init__(self, operations: Sequence[Operation]) -> None:
         self._all = range(len(operations))
-        self._putting: dict[tuple[bytes, bytes], list[int]] = {}
-        self._removing: list[int] = []
-        for number, operation in enumerate(operations):
-            parts = list(_parts(operation.request))
+        self._puts: dict[tuple[bytes, bytes], list[int]] = {}
+        self._deletes: list[int] = []
+        for index, operation in enumerate(operations):
+            parts = list(_flatten_request(operation.request))
             for put in {(part.key, part.value) for part in parts if isinstance(part, Put)}:
-                self._putting.setdefault(put, []).append(number)
+                self._puts.setdefault(put, []).append(index)
             if any(isinstance(part, Delete | Revoke) for part in parts):
-                self._removing.append(number)
+                self._deletes.append(index)
 
-    def of(self, made: Sequence[Event]) -> Sequence[int]:
+    def find_candidates(self, events: Sequence[Event]) -> Sequence[int]:
         """Return the operations that may have made these events, which all belong to one revision.
         Without events, nothing is known, and any operation may have made the revision."""
-        if not made:
+        if not events:
             return self._all
-        event = made[0]
+        event = events[0]
         if event.kind == "delete":
-            return self._removing
-        return self._putting.get((event.kv.key, event.kv.value), ())
+            return self._deletes
+        return self._puts.get((event.kv.key, event.kv.value), ())
 
 
-def writes(request: Request, result: Result) -> bool:
+def has_modified_keys(request: Request, result: Result) -> bool:
     """Whether the response shows that the request changed something. The response to a `Revoke`
     never does, because it does not say whether the lease had keys."""
     if isinstance(request, Put):
@@ -226,33 +235,33 @@ def writes(request: Request, result: Result) -> bool:
         return result.deleted > 0
     if isinstance(request, Txn) and isinstance(result, TxnResult):
         branch = request.success if result.succeeded else request.failure
-        return any(map(writes, branch, result.results))
+        return any(map(has_modified_keys, branch, result.results))
     return False
 
 
-def keys_of(request: Request) -> Iterator[tuple[bytes, bytes]]:
+def iter_key_ranges(request: Request) -> Iterator[tuple[bytes, bytes]]:
     """Yield the ranges in a request, as (key, end)."""
     if isinstance(request, Txn):
         for compare in request.compares:
             yield compare.key, compare.end
-        for each in request.success + request.failure:
-            yield from keys_of(each)
+        for nested in request.success + request.failure:
+            yield from iter_key_ranges(nested)
     elif isinstance(request, Get | Delete):
         yield request.key, request.end
     elif isinstance(request, Put):
         yield request.key, b""
 
 
-def _parts(request: Request) -> Iterator[Request]:
+def _flatten_request(request: Request) -> Iterator[Request]:
     """Yield the request itself, or the requests inside a transaction."""
     if isinstance(request, Txn):
-        for each in request.success + request.failure:
-            yield from _parts(each)
+        for nested in request.success + request.failure:
+            yield from _flatten_request(nested)
     else:
         yield request
 
 
-def _pairs(result: Result) -> Iterator[KeyValue]:
+def _iter_result_kvs(result: Result) -> Iterator[KeyValue]:
     """Yield all pairs in a response."""
     if isinstance(result, GetResult):
         yield from result.kvs
@@ -262,14 +271,16 @@ def _pairs(result: Result) -> Iterator[KeyValue]:
         if result.prev is not None:
             yield result.prev
     elif isinstance(result, TxnResult):
-        for each in result.results:
-            yield from _pairs(each)
+        for nested in result.results:
+            yield from _iter_result_kvs(nested)
 
 
-def _holds_at(state: State, operation: Operation) -> bool:
+def _is_read_consistent_with_state(state: KeyspaceState, operation: Operation) -> bool:
     """Whether a read of this state would return the result that the client received."""
-    told = operation.result
-    assert isinstance(told, GetResult)
-    expected = execute(state, operation.request).result
+    actual = operation.result
+    assert isinstance(actual, GetResult)
+    expected = apply_request(state, operation.request).result
     assert isinstance(expected, GetResult)
-    return agrees(GetResult(0, expected.kvs, expected.count), GetResult(0, told.kvs, told.count))
+    return results_match(
+        GetResult(0, expected.kvs, expected.count), GetResult(0, actual.kvs, actual.count)
+    )

@@ -86,7 +86,9 @@ class Txn:
     failure: tuple[Request, ...] = ()
 
     def __post_init__(self) -> None:
-        if any(isinstance(each, Get) and each.revision for each in self.success + self.failure):
+        if any(
+            isinstance(request, Get) and request.revision for request in self.success + self.failure
+        ):
             raise ValueError("reads of an old revision inside a transaction are not supported")
 
 
@@ -166,34 +168,38 @@ class Operation:
             raise ValueError(f"the operation ends before it starts: {self}")
 
     def __str__(self) -> str:
-        outcome = "unknown" if self.result is None else _short(self.result)
-        when = f"{self.start:.6f}..{self.end:.6f}"
-        return f"[{when}] client {self.client}: {_short(self.request)} -> {outcome}"
+        outcome = "unknown" if self.result is None else _format_compact_repr(self.result)
+        interval = f"{self.start:.6f}..{self.end:.6f}"
+        return (
+            f"[{interval}] client {self.client}: {_format_compact_repr(self.request)} -> {outcome}"
+        )
 
 
-def in_range(key: bytes, start: bytes, end: bytes) -> bool:
+def is_key_in_range(key: bytes, start: bytes, end: bytes) -> bool:
     """Whether ``key`` is in the range from ``start`` to ``end``, as etcd defines ranges."""
     if not end:
         return key == start
     return key >= start and (end == b"\0" or key < end)
 
 
-def _short(thing: object) -> str:
+def _format_compact_repr(obj: object) -> str:
     """Return a short ``repr`` without the fields that are empty or 0."""
-    if isinstance(thing, KeyValue):
-        text = f"{_text(thing.key)}={_text(thing.value)}"
-        return f"{text}@{thing.mod}" if thing.mod else text
-    if isinstance(thing, bytes):
-        return _text(thing)
-    if isinstance(thing, tuple):
-        return "[" + ", ".join(map(_short, thing)) + "]"
-    fields: Sequence[str] = getattr(type(thing), "__slots__", ())
+    if isinstance(obj, KeyValue):
+        text = f"{_format_bytes(obj.key)}={_format_bytes(obj.value)}"
+        return f"{text}@{obj.mod}" if obj.mod else text
+    if isinstance(obj, bytes):
+        return _format_bytes(obj)
+    if isinstance(obj, tuple):
+        return "[" + ", ".join(map(_format_compact_repr, obj)) + "]"
+    fields: Sequence[str] = getattr(type(obj), "__slots__", ())
     if not fields:
-        return repr(thing)
-    shown = [(name, getattr(thing, name)) for name in fields]
-    inside = ", ".join(f"{name}={_short(value)}" for name, value in shown if value or value == b"")
-    return f"{type(thing).__name__}({inside})"
+        return repr(obj)
+    items = [(name, getattr(obj, name)) for name in fields]
+    arguments = ", ".join(
+        f"{name}={_format_compact_repr(value)}" for name, value in items if value or value == b""
+    )
+    return f"{type(obj).__name__}({arguments})"
 
 
-def _text(data: bytes) -> str:
+def _format_bytes(data: bytes) -> str:
     return repr(data)[1:]

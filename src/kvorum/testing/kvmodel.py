@@ -27,10 +27,10 @@ from kvorum.testing.history import (
     RevokeResult,
     Txn,
     TxnResult,
-    in_range,
+    is_key_in_range,
 )
 
-Pairs = Mapping[bytes, KeyValue]
+KeyValueMap = Mapping[bytes, KeyValue]
 
 _RELATIONS: Final[dict[str, Callable[[Any, Any], bool]]] = {
     "=": operator.eq,
@@ -40,19 +40,19 @@ _RELATIONS: Final[dict[str, Callable[[Any, Any], bool]]] = {
 }
 
 
-class State:
+class KeyspaceState:
     """The key space at one revision. A state never changes: a request that writes creates a new
     one."""
 
     __slots__ = ("_hash", "pairs", "revision")
 
-    def __init__(self, revision: int = 1, pairs: Pairs | None = None) -> None:
+    def __init__(self, revision: int = 1, pairs: KeyValueMap | None = None) -> None:
         self.revision = revision
-        self.pairs: Pairs = {} if pairs is None else pairs
+        self.pairs: KeyValueMap = {} if pairs is None else pairs
         self._hash = 0
 
     def __eq__(self, other: object) -> bool:
-        if not isinstance(other, State):
+        if not isinstance(other, KeyspaceState):
             return NotImplemented
         return self.revision == other.revision and self.pairs == other.pairs
 
@@ -64,41 +64,47 @@ class State:
 
     def range(self, key: bytes, end: bytes) -> list[KeyValue]:
         """Return the pairs in a range, ordered by key."""
-        return _range(self.pairs, key, end)
+        return _select_range(self.pairs, key, end)
 
 
-class Step(NamedTuple):
+class ExecutionOutcome(NamedTuple):
     """The effect of a request: its result, the state after it, and the keys that were written or
     deleted. If there are none, ``state`` is the same object as before."""
 
     result: Result
-    state: State
+    state: KeyspaceState
     changed: tuple[bytes, ...]
 
 
-def execute(state: State, request: Request) -> Step:
+def apply_request(state: KeyspaceState, request: Request) -> ExecutionOutcome:
     """Carry out a request on a state."""
     if isinstance(request, Get):
-        return Step(_get(state.pairs, state.revision, request), state, ())
-    work = _Work(state)
-    result = work.run(request)
-    if not work.changed:
-        return Step(result, state, ())
-    return Step(result, State(work.revision, work.pairs), tuple(work.changed))
+        return ExecutionOutcome(_execute_get(state.pairs, state.revision, request), state, ())
+    executor = _RequestExecutor(state)
+    result = executor.run(request)
+    if not executor.changed:
+        return ExecutionOutcome(result, state, ())
+    return ExecutionOutcome(
+        result, KeyspaceState(executor.revision, executor.pairs), tuple(executor.changed)
+    )
 
 
-def agrees(expected: Result, told: Result) -> bool:
+def results_match(expected: Result, actual: Result) -> bool:
     """Whether the result that a client received matches the expected one. What the client does not
     know is ignored: a revision of 0, and the fields of a pair whose ``mod`` is 0."""
-    if expected == told:
+    if expected == actual:
         return True
-    if told.revision not in (0, expected.revision) or type(expected) is not type(told):
+    if actual.revision not in (0, expected.revision) or type(expected) is not type(actual):
         return False
-    names = (each.name for each in fields(expected) if each.name != "revision")
-    return all(_same(getattr(expected, name), getattr(told, name)) for name in names)
+    names = (field.name for field in fields(expected) if field.name != "revision")
+    return all(
+        _result_fields_match(getattr(expected, name), getattr(actual, name)) for name in names
+    )
 
 
-def events_of(before: State, after: State, changed: Iterable[bytes]) -> tuple[Event, ...]:
+def derive_watch_events(
+    before: KeyspaceState, after: KeyspaceState, changed: Iterable[bytes]
+) -> tuple[Event, ...]:
     """Return the events that a watch of all keys receives when ``before`` becomes ``after``."""
     events = []
     for key in changed:
@@ -110,90 +116,94 @@ def events_of(before: State, after: State, changed: Iterable[bytes]) -> tuple[Ev
     return tuple(events)
 
 
-class _Work:
+class _RequestExecutor:
     """Carries out one request. The pairs of the state are copied before the first change, so that a
     request that changes nothing needs no copy."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: KeyspaceState) -> None:
         self.pairs: dict[bytes, KeyValue] = state.pairs  # type: ignore[assignment] # until copied
-        self.begin = state.revision
+        self.base_revision = state.revision
         self.changed: list[bytes] = []
 
     @property
     def revision(self) -> int:
         """The revision that the request sees: that of the state, plus one after the first
         change."""
-        return self.begin + 1 if self.changed else self.begin
+        return self.base_revision + 1 if self.changed else self.base_revision
 
     def run(self, request: Request) -> Result:
         if isinstance(request, Put):
-            return self._put(request)
+            return self._apply_put(request)
         if isinstance(request, Delete):
-            doomed = _range(self.pairs, request.key, request.end)
-            self._remove(kv.key for kv in doomed)
-            prev = tuple(doomed) if request.prev else ()
-            return DeleteResult(self.revision, len(doomed), prev)
+            deleted = _select_range(self.pairs, request.key, request.end)
+            self._delete_keys(kv.key for kv in deleted)
+            prev = tuple(deleted) if request.prev else ()
+            return DeleteResult(self.revision, len(deleted), prev)
         if isinstance(request, Txn):
-            return self._txn(request)
+            return self._apply_txn(request)
         if isinstance(request, Revoke):
             lease = request.lease
             # Lease 0 means that there is no lease, so it cannot be revoked.
-            self._remove(sorted(k for k, kv in self.pairs.items() if kv.lease == lease and lease))
+            self._delete_keys(
+                sorted(k for k, kv in self.pairs.items() if kv.lease == lease and lease)
+            )
             return RevokeResult(self.revision)
-        return _get(self.pairs, self.revision, request)
+        return _execute_get(self.pairs, self.revision, request)
 
-    def _txn(self, txn: Txn) -> TxnResult:
-        succeeded = all(_holds(self.pairs, compare) for compare in txn.compares)
+    def _apply_txn(self, txn: Txn) -> TxnResult:
+        succeeded = all(_evaluate_compare(self.pairs, compare) for compare in txn.compares)
         # A list instead of a generator, because each request sees the changes of those before it.
-        results = tuple([self.run(each) for each in (txn.success if succeeded else txn.failure)])
+        results = tuple(
+            [self.run(request) for request in (txn.success if succeeded else txn.failure)]
+        )
         return TxnResult(self.revision, succeeded, results)
 
-    def _change(self, key: bytes) -> None:
+    def _mark_changed(self, key: bytes) -> None:
         if not self.changed:
             self.pairs = dict(self.pairs)
         self.changed.append(key)
 
-    def _put(self, put: Put) -> PutResult:
-        self._change(put.key)  # first, because `revision` increases with the first change
+    def _apply_put(self, put: Put) -> PutResult:
+        self._mark_changed(put.key)  # first, because `revision` increases with the first change
         before = self.pairs.get(put.key)
         revision = self.revision
         create, version = (before.create, before.version + 1) if before else (revision, 1)
         self.pairs[put.key] = KeyValue(put.key, put.value, create, revision, version, put.lease)
         return PutResult(revision, before if put.prev else None)
 
-    def _remove(self, keys: Iterable[bytes]) -> None:
+    def _delete_keys(self, keys: Iterable[bytes]) -> None:
         for key in keys:
-            self._change(key)
+            self._mark_changed(key)
             del self.pairs[key]
 
 
-def _range(pairs: Pairs, key: bytes, end: bytes) -> list[KeyValue]:
+def _select_range(pairs: KeyValueMap, key: bytes, end: bytes) -> list[KeyValue]:
     if not end:
         return [pairs[key]] if key in pairs else []
-    return [pairs[each] for each in sorted(pairs) if in_range(each, key, end)]
+    return [pairs[candidate] for candidate in sorted(pairs) if is_key_in_range(candidate, key, end)]
 
 
-def _get(pairs: Pairs, revision: int, get: Get) -> GetResult:
-    kvs = _range(pairs, get.key, get.end)
+def _execute_get(pairs: KeyValueMap, revision: int, get: Get) -> GetResult:
+    kvs = _select_range(pairs, get.key, get.end)
     return GetResult(revision, tuple(kvs[: get.limit] if get.limit else kvs), len(kvs))
 
 
-def _holds(pairs: Pairs, compare: Compare) -> bool:
+def _evaluate_compare(pairs: KeyValueMap, compare: Compare) -> bool:
     relation = _RELATIONS[compare.relation]
-    found = _range(pairs, compare.key, compare.end)
+    kvs = _select_range(pairs, compare.key, compare.end)
     # As in etcd, a missing key has no value to compare, and its numbers are 0.
-    if not found:
+    if not kvs:
         return compare.target != "value" and relation(0, compare.operand)
-    return all(relation(getattr(kv, compare.target), compare.operand) for kv in found)
+    return all(relation(getattr(kv, compare.target), compare.operand) for kv in kvs)
 
 
-def _same(expected: Any, told: Any) -> bool:
-    """Compare parts of two results in the same way as `agrees`."""
-    if isinstance(expected, KeyValue) and isinstance(told, KeyValue):
-        return expected == told or (not told.mod and expected[:2] == told[:2])
-    if isinstance(expected, tuple) and isinstance(told, tuple):
-        return len(expected) == len(told) and all(map(_same, expected, told))
-    if isinstance(expected, Result) and isinstance(told, Result):
+def _result_fields_match(expected: Any, actual: Any) -> bool:
+    """Compare parts of two results in the same way as `results_match`."""
+    if isinstance(expected, KeyValue) and isinstance(actual, KeyValue):
+        return expected == actual or (not actual.mod and expected[:2] == actual[:2])
+    if isinstance(expected, tuple) and isinstance(actual, tuple):
+        return len(expected) == len(actual) and all(map(_result_fields_match, expected, actual))
+    if isinstance(expected, Result) and isinstance(actual, Result):
         # The headers that etcd sends inside a transaction are of little use.
-        return agrees(expected, replace(told, revision=0))
-    return bool(expected == told)
+        return results_match(expected, replace(actual, revision=0))
+    return bool(expected == actual)

@@ -35,25 +35,32 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from kvorum.testing.evidence import Evidence, Makers, is_serializable, keys_of, out_of_order, writes
-from kvorum.testing.history import Event, Get, Operation, Revoke, Txn, in_range
-from kvorum.testing.kvmodel import State, agrees, events_of, execute
-from kvorum.testing.linked import InFlight
-from kvorum.testing.watch_guarantees import Writes
+from kvorum.testing.evidence import (
+    CandidateWriterIndex,
+    RevisionConstraints,
+    find_revision_order_violation,
+    has_modified_keys,
+    is_serializable_read,
+    iter_key_ranges,
+)
+from kvorum.testing.history import Event, Get, Operation, Revoke, Txn, is_key_in_range
+from kvorum.testing.kvmodel import KeyspaceState, apply_request, derive_watch_events, results_match
+from kvorum.testing.linked import PendingOperationList
+from kvorum.testing.watch_guarantees import EventsByRevision
 
 MAX_STEPS: Final = 2_000_000
 """How many operations are tried on a state before the search gives up."""
-SHOWN: Final = 12
+MAX_EXPLANATION_ITEMS: Final = 12
 """The maximum number of operations and keys in an explanation."""
 
 
-class Undecided(Exception):
+class SearchLimitExceededError(Exception):
     """Raised when the search gives up. It can take exponential time if the outcomes of many
     operations are unknown."""
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class LinearizabilityResult:
     """Whether a history is linearizable, and why.
 
     If it is, ``order`` is an order that explains it, and ``events`` contains the changes of each
@@ -73,11 +80,11 @@ class Verdict:
 def check(
     history: Iterable[Operation],
     *,
-    initial: State | None = None,
+    initial: KeyspaceState | None = None,
     events: Iterable[Event] = (),
-    applied: Writes | None = None,
+    applied: EventsByRevision | None = None,
     max_steps: int = MAX_STEPS,
-) -> Verdict:
+) -> LinearizabilityResult:
     """Check a history that started in the state ``initial``, which is the empty key space by
     default.
 
@@ -87,161 +94,182 @@ def check(
     Raises Undecided if there is no verdict after ``max_steps`` steps.
     """
     operations = list(history)
-    evidence = Evidence(operations, events, applied or {})
-    if evidence.conflict:
-        return Verdict(False, explanation=evidence.conflict)
-    wrong = out_of_order(operations)
-    if wrong:
+    constraints = RevisionConstraints(operations, events, applied or {})
+    if constraints.conflict:
+        return LinearizabilityResult(False, explanation=constraints.conflict)
+    misordered = find_revision_order_violation(operations)
+    if misordered:
         text = (
             "the second of these started after the first had ended, but its revision is not newer:"
         )
-        return Verdict(
-            False, explanation="\n".join([text, *(f"  {op}" for op in wrong)]), window=wrong
+        return LinearizabilityResult(
+            False,
+            explanation="\n".join([text, *(f"  {op}" for op in misordered)]),
+            window=misordered,
         )
-    start = initial or State()
-    if evidence.reach:
-        return _Search(operations, evidence, start, max_steps).verdict()
+    start = initial or KeyspaceState()
+    if constraints.max_revision:
+        return _LinearizationSearch(operations, constraints, start, max_steps).run()
     order: list[Operation] = []
-    for part in components(operations):
-        verdict = _Search(part, evidence, start, max_steps).verdict()
-        if not verdict.ok:
-            return verdict
-        order += verdict.order
-    return Verdict(True, order)
+    for part in partition_history_by_key(operations):
+        result = _LinearizationSearch(part, constraints, start, max_steps).run()
+        if not result.ok:
+            return result
+        order += result.order
+    return LinearizabilityResult(True, order)
 
 
-def components(history: Sequence[Operation]) -> list[list[Operation]]:
+def partition_history_by_key(history: Sequence[Operation]) -> list[list[Operation]]:
     """Group operations so that no two groups share a key. The history is linearizable if and only
     if each group is (Herlihy and Wing, locality).
 
     For example, a transaction on ``a`` and ``b`` puts all operations on these keys into one group.
     """
-    known = sorted({key for op in history for key, end in keys_of(op.request) if not end})
-    group = {key: key for key in known}
+    all_keys = sorted(
+        {key for op in history for key, end in iter_key_ranges(op.request) if not end}
+    )
+    parent = {key: key for key in all_keys}
 
-    def root(key: bytes) -> bytes:
+    def find_root(key: bytes) -> bytes:
         # Path halving keeps the trees flat (union-find).
-        while group[key] != key:
-            group[key] = key = group[group[key]]
+        while parent[key] != key:
+            parent[key] = key = parent[parent[key]]
         return key
 
     touched: list[list[bytes]] = []
     for op in history:
-        keys = [k for lo, hi in keys_of(op.request) for k in known if in_range(k, lo, hi)]
+        keys = [
+            k
+            for lo, hi in iter_key_ranges(op.request)
+            for k in all_keys
+            if is_key_in_range(k, lo, hi)
+        ]
         # The keys of a lease are not known here, and a revision depends on the writes to all keys.
-        if isinstance(op.request, Revoke) or _compares_revisions(op.request):
-            keys = known
+        if isinstance(op.request, Revoke) or _has_revision_compare(op.request):
+            keys = all_keys
         # Operations without any key belong together.
         touched.append(keys or [b""])
-        group.setdefault(touched[-1][0], touched[-1][0])
+        parent.setdefault(touched[-1][0], touched[-1][0])
         for key in keys[1:]:
-            group[root(key)] = root(keys[0])
+            parent[find_root(key)] = find_root(keys[0])
     parts: dict[bytes, list[Operation]] = {}
     for op, keys in zip(history, touched, strict=True):
-        parts.setdefault(root(keys[0]), []).append(op)
+        parts.setdefault(find_root(keys[0]), []).append(op)
     return list(parts.values())
 
 
-def _compares_revisions(request: object) -> bool:
+def _has_revision_compare(request: object) -> bool:
     """Whether the outcome of a request depends on revisions, and so on the writes to all keys."""
     return isinstance(request, Txn) and any(
         compare.target in ("create", "mod") and compare.operand for compare in request.compares
     )
 
 
-class _Move(NamedTuple):
+class _SearchMove(NamedTuple):
     """An operation that can come next, and the state after it.
 
-    ``place`` is its position among the operations with a result; -1 - i represents the i-th
+    ``index`` is its position among the operations with a result; -1 - i represents the i-th
     operation without one. ``since`` is the earliest time at which the state after it can have been
     reached.
     """
 
-    place: int
+    index: int
     operation: Operation
-    state: State
+    state: KeyspaceState
     changed: tuple[bytes, ...]
     since: float
 
 
-class _Search:
+class _LinearizationSearch:
     """A depth-first search with one level for each operation. It has its own stack, because
     Python's would not be deep enough."""
 
     def __init__(
-        self, history: Sequence[Operation], evidence: Evidence, initial: State, max_steps: int
+        self,
+        history: Sequence[Operation],
+        constraints: RevisionConstraints,
+        initial: KeyspaceState,
+        max_steps: int,
     ) -> None:
-        self._evidence = evidence
+        self._constraints = constraints
         self._initial = initial
         self._steps_left = max_steps
-        known = [op for op in history if op.result is not None and not is_serializable(op.request)]
+        completed = [
+            op for op in history if op.result is not None and not is_serializable_read(op.request)
+        ]
         # A read without a response proves nothing.
-        unknown = [op for op in history if op.result is None and not isinstance(op.request, Get)]
-        self._known = sorted(known, key=lambda op: op.start)
-        self._unknown = sorted(unknown, key=lambda op: op.start)
-        self._flying = InFlight([(op.start, op.end) for op in self._known])
-        self._makers = Makers(self._unknown)
-        # One bit for each operation of `_unknown` that is in `_path`.
-        self._used = 0
-        self._path: list[_Move] = []
-        self._seen: set[tuple[int, int, State]] = set()
+        indeterminate = [
+            op for op in history if op.result is None and not isinstance(op.request, Get)
+        ]
+        self._completed = sorted(completed, key=lambda op: op.start)
+        self._indeterminate = sorted(indeterminate, key=lambda op: op.start)
+        self._pending = PendingOperationList([(op.start, op.end) for op in self._completed])
+        self._candidate_writers = CandidateWriterIndex(self._indeterminate)
+        # One bit for each operation of `_indeterminate` that is in `_path`.
+        self._used_mask = 0
+        self._path: list[_SearchMove] = []
+        self._visited: set[tuple[int, int, KeyspaceState]] = set()
         """The operations taken, as bits, and the state that they led to. No such pair is tried
         twice."""
         # For the explanation: the largest number of known operations that ever fitted, and where.
-        self._deepest = -1
-        self._stuck: tuple[list[_Move], State, list[int]] = ([], initial, [])
+        self._max_depth = -1
+        self._deepest_dead_end: tuple[list[_SearchMove], KeyspaceState, list[int]] = (
+            [],
+            initial,
+            [],
+        )
 
     # The search
 
-    def verdict(self) -> Verdict:
-        why = self._evidence.contradicts(self._initial, (), -float("inf"))
-        if why:
-            return Verdict(False, explanation=why)
-        if not self._run():
-            return self._failure()
+    def run(self) -> LinearizabilityResult:
+        reason = self._constraints.find_contradiction(self._initial, (), -float("inf"))
+        if reason:
+            return LinearizabilityResult(False, explanation=reason)
+        if not self._find_order():
+            return self._build_failure_result()
         events = {}
         before = self._initial
         for move in self._path:
-            if move.changed and self._evidence.reach:
-                events[move.state.revision] = events_of(before, move.state, move.changed)
+            if move.changed and self._constraints.max_revision:
+                events[move.state.revision] = derive_watch_events(before, move.state, move.changed)
             before = move.state
-        return Verdict(True, [move.operation for move in self._path], events)
+        return LinearizabilityResult(True, [move.operation for move in self._path], events)
 
-    def _run(self) -> bool:
-        levels = [self._moves(self._initial, -float("inf"))]
+    def _find_order(self) -> bool:
+        stack = [self._iter_candidate_moves(self._initial, -float("inf"))]
         while not self._is_done():
-            move = next(levels[-1], None)
+            move = next(stack[-1], None)
             if move is not None:
-                self._take(move)
-                levels.append(self._moves(move.state, move.since))
+                self._push_move(move)
+                stack.append(self._iter_candidate_moves(move.state, move.since))
                 continue
-            self._note_dead_end()
-            levels.pop()
-            if not levels:
+            self._record_dead_end()
+            stack.pop()
+            if not stack:
                 return False
-            self._give_back()
+            self._undo_last_move()
         return True
 
     def _is_done(self) -> bool:
         """Whether all results are explained, and all revisions that clients have seen are made."""
         state = self._path[-1].state if self._path else self._initial
-        return not self._flying.left and state.revision >= self._evidence.reach
+        return not self._pending.remaining and state.revision >= self._constraints.max_revision
 
-    def _take(self, move: _Move) -> None:
+    def _push_move(self, move: _SearchMove) -> None:
         self._path.append(move)
-        if move.place >= 0:
-            self._flying.take(move.place)
+        if move.index >= 0:
+            self._pending.remove(move.index)
         else:
-            self._used |= 1 << (-1 - move.place)
+            self._used_mask |= 1 << (-1 - move.index)
 
-    def _give_back(self) -> None:
+    def _undo_last_move(self) -> None:
         move = self._path.pop()
-        if move.place >= 0:
-            self._flying.give_back(move.place)
+        if move.index >= 0:
+            self._pending.restore(move.index)
         else:
-            self._used &= ~(1 << (-1 - move.place))
+            self._used_mask &= ~(1 << (-1 - move.index))
 
-    def _moves(self, state: State, since: float) -> Iterator[_Move]:
+    def _iter_candidate_moves(self, state: KeyspaceState, since: float) -> Iterator[_SearchMove]:
         """Yield the moves that are worth trying from here.
 
         An operation that fits and changes nothing is taken immediately, without an alternative,
@@ -249,133 +277,159 @@ class _Search:
         operation can come next.
         """
         choices = []
-        for place in list(self._flying):
-            move = self._fits(state, since, self._known[place], place)
+        for index in list(self._pending):
+            move = self._try_completed_operation(state, since, self._completed[index], index)
             if move is not None and not move.changed:
                 yield move
                 return
             if move is not None:
                 choices.append(move)
-        owner = self._evidence.writer.get(state.revision + 1)
-        if owner is not None:
-            choices = [move for move in choices if move.operation is owner]
+        writer = self._constraints.writer_by_revision.get(state.revision + 1)
+        if writer is not None:
+            choices = [move for move in choices if move.operation is writer]
         else:
-            choices += self._unknown_moves(state, since)
+            choices += self._iter_indeterminate_moves(state, since)
         # A single choice costs little, and would only fill the memory of the search.
-        if len(choices) < 2 or self._is_new(state):
+        if len(choices) < 2 or self._mark_visited(state):
             yield from choices
 
-    def _is_new(self, state: State) -> bool:
+    def _mark_visited(self, state: KeyspaceState) -> bool:
         """Whether this is the first time that the operations chosen so far have led to this
         state."""
-        key = (self._flying.taken, self._used, state)
-        if key in self._seen:
+        key = (self._pending.removed_mask, self._used_mask, state)
+        if key in self._visited:
             return False
-        self._seen.add(key)
+        self._visited.add(key)
         return True
 
-    def _fits(self, state: State, since: float, operation: Operation, place: int) -> _Move | None:
-        told = operation.result
-        assert told is not None
-        after = state.revision + writes(operation.request, told)
+    def _try_completed_operation(
+        self, state: KeyspaceState, since: float, operation: Operation, index: int
+    ) -> _SearchMove | None:
+        actual = operation.result
+        assert actual is not None
+        next_revision = state.revision + has_modified_keys(operation.request, actual)
         if isinstance(operation.request, Revoke):
-            # The response does not say whether the lease had keys, so only `_why_not` checks it.
-            after = told.revision
-        if told.revision not in (0, after) or self._why_not(state, operation):
+            # The response does not say whether the lease had keys, so only `_describe_result_mismatch` checks it.
+            next_revision = actual.revision
+        if actual.revision not in (0, next_revision) or self._describe_result_mismatch(
+            state, operation
+        ):
             return None
-        return self._move(state, since, operation, place)
+        return self._build_move(state, since, operation, index)
 
-    def _unknown_moves(self, state: State, since: float) -> Iterator[_Move]:
+    def _iter_indeterminate_moves(
+        self, state: KeyspaceState, since: float
+    ) -> Iterator[_SearchMove]:
         """Yield the moves of operations with an unknown outcome. Only those that change something
         matter, because the others need not have happened. Nor does any need to come after the last
         revision that was seen."""
-        evidence = self._evidence
-        if evidence.tells_all and state.revision >= evidence.reach:
+        constraints = self._constraints
+        if constraints.all_results_have_revisions and state.revision >= constraints.max_revision:
             return
-        deadline = self._flying.deadline()
-        for number in self._makers.of(evidence.applied.get(state.revision + 1, ())):
-            operation = self._unknown[number]
+        deadline = self._pending.get_earliest_end_time()
+        for index in self._candidate_writers.find_candidates(
+            constraints.applied.get(state.revision + 1, ())
+        ):
+            operation = self._indeterminate[index]
             if operation.start > deadline:
                 return  # the others started even later, because all are sorted by their start
-            if not self._used >> number & 1:
-                move = self._move(state, since, operation, -1 - number)
+            if not self._used_mask >> index & 1:
+                move = self._build_move(state, since, operation, -1 - index)
                 if move is not None and move.changed:
                     yield move
 
-    def _move(self, state: State, since: float, operation: Operation, place: int) -> _Move | None:
+    def _build_move(
+        self, state: KeyspaceState, since: float, operation: Operation, index: int
+    ) -> _SearchMove | None:
         """Return the move of an operation, or None if the evidence contradicts the state after
         it."""
         self._steps_left -= 1
         if self._steps_left < 0:
-            raise Undecided(
+            raise SearchLimitExceededError(
                 "too many outcomes in this history are unknown to decide it within max_steps"
             )
-        step = execute(state, operation.request)
+        outcome = apply_request(state, operation.request)
         # Whatever follows in the order has happened after the start of this operation. This is not
-        # certain for an operation that changed nothing and has no revision: `_moves` takes it as
+        # certain for an operation that changed nothing and has no revision: `_iter_candidate_moves` takes it as
         # soon as it fits, although it may have happened later.
-        if step.changed or (operation.result is not None and operation.result.revision):
+        if outcome.changed or (operation.result is not None and operation.result.revision):
             since = max(since, operation.start)
-        if step.changed and self._evidence.contradicts(step.state, step.changed, since):
+        if outcome.changed and self._constraints.find_contradiction(
+            outcome.state, outcome.changed, since
+        ):
             return None
-        return _Move(place, operation, step.state, step.changed, since)
+        return _SearchMove(index, operation, outcome.state, outcome.changed, since)
 
-    def _why_not(self, state: State, operation: Operation) -> str:
+    def _describe_result_mismatch(self, state: KeyspaceState, operation: Operation) -> str:
         """Return the difference between an operation's result and the one that it would have at
         ``state``, or an empty text if there is none."""
-        told, request = operation.result, operation.request
-        assert told is not None
+        actual, request = operation.result, operation.request
+        assert actual is not None
         if isinstance(request, Get) and request.revision:
-            # `Evidence.contradicts` compares what it has read with the state at that revision.
+            # `RevisionConstraints.find_contradiction` compares what it has read with the state at that revision.
             expected = state.revision
-            return "" if told.revision in (0, expected) else f"the revision would be {expected}"
-        result = execute(state, request).result
-        return "" if agrees(result, told) else f"the result would be {result}"
+            return "" if actual.revision in (0, expected) else f"the revision would be {expected}"
+        result = apply_request(state, request).result
+        return "" if results_match(result, actual) else f"the result would be {result}"
 
     # The explanation of a failure
 
-    def _note_dead_end(self) -> None:
+    def _record_dead_end(self) -> None:
         """Remember the dead end at which most operations fitted, because it explains the problem
         best."""
-        depth = self._flying.taken.bit_count()
-        if depth > self._deepest:
-            self._deepest = depth
+        depth = self._pending.removed_mask.bit_count()
+        if depth > self._max_depth:
+            self._max_depth = depth
             state = self._path[-1].state if self._path else self._initial
-            self._stuck = (list(self._path), state, list(self._flying))
+            self._deepest_dead_end = (list(self._path), state, list(self._pending))
 
-    def _failure(self) -> Verdict:
-        path, state, in_flight = self._stuck
-        stuck = [self._known[place] for place in in_flight]
-        owner = self._evidence.writer.get(state.revision + 1)
+    def _build_failure_result(self) -> LinearizabilityResult:
+        path, state, in_flight = self._deepest_dead_end
+        stuck = [self._completed[index] for index in in_flight]
+        writer = self._constraints.writer_by_revision.get(state.revision + 1)
         lines = [
-            f"not linearizable: {self._deepest} of {len(self._known)} operations fit, up to"
+            f"not linearizable: {self._max_depth} of {len(self._completed)} operations fit, up to"
             f" revision {state.revision}; after that, none of those in flight can come next:"
         ]
-        lines += [f"  {op}\n    {self._complaint(state, op)}" for op in stuck[:SHOWN]]
-        if owner is None and self._evidence.reach:
+        lines += [
+            f"  {op}\n    {self._explain_rejected_operation(state, op)}"
+            for op in stuck[:MAX_EXPLANATION_ITEMS]
+        ]
+        if writer is None and self._constraints.max_revision:
             lines.append(f"  and no operation explains revision {state.revision + 1}")
-            lines += [f"  {event}" for event in self._evidence.applied.get(state.revision + 1, ())]
-        elif owner is not None and owner not in stuck:
+            lines += [
+                f"  {event}" for event in self._constraints.applied.get(state.revision + 1, ())
+            ]
+        elif writer is not None and writer not in stuck:
             lines.append(
                 f"  revision {state.revision + 1} was made by an operation that started later:"
             )
-            lines.append(f"  {owner}")
-            stuck.append(owner)
-        recent = [move.operation for move in path[-SHOWN:]]
-        lines += ["after", *(f"  {op}" for op in recent), "which leave", *_shown(state, stuck)]
-        return Verdict(False, explanation="\n".join(lines), window=[*recent, *stuck])
+            lines.append(f"  {writer}")
+            stuck.append(writer)
+        recent = [move.operation for move in path[-MAX_EXPLANATION_ITEMS:]]
+        lines += [
+            "after",
+            *(f"  {op}" for op in recent),
+            "which leave",
+            *_format_relevant_kvs(state, stuck),
+        ]
+        return LinearizabilityResult(False, explanation="\n".join(lines), window=[*recent, *stuck])
 
-    def _complaint(self, state: State, operation: Operation) -> str:
-        why = self._why_not(state, operation)
-        if why:
-            return why
-        step = execute(state, operation.request)
-        why = self._evidence.contradicts(step.state, step.changed, operation.start)
-        return why or "it fits, but nothing can follow it"
+    def _explain_rejected_operation(self, state: KeyspaceState, operation: Operation) -> str:
+        reason = self._describe_result_mismatch(state, operation)
+        if reason:
+            return reason
+        outcome = apply_request(state, operation.request)
+        reason = self._constraints.find_contradiction(
+            outcome.state, outcome.changed, operation.start
+        )
+        return reason or "it fits, but nothing can follow it"
 
 
-def _shown(state: State, operations: Iterable[Operation]) -> list[str]:
+def _format_relevant_kvs(state: KeyspaceState, operations: Iterable[Operation]) -> list[str]:
     """Return the pairs that these operations involve, as lines."""
-    ranges = [each for op in operations for each in keys_of(op.request)]
-    wanted = [kv for kv in state.range(b"", b"\0") if any(in_range(kv.key, *r) for r in ranges)]
-    return [f"  {kv}" for kv in wanted[:SHOWN]] or ["  none of their keys"]
+    ranges = [key_range for op in operations for key_range in iter_key_ranges(op.request)]
+    relevant = [
+        kv for kv in state.range(b"", b"\0") if any(is_key_in_range(kv.key, *r) for r in ranges)
+    ]
+    return [f"  {kv}" for kv in relevant[:MAX_EXPLANATION_ITEMS]] or ["  none of their keys"]

@@ -15,14 +15,14 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
 
-class InFlight:
+class PendingOperationList:
     """Operations by number. ``times`` contains their start and end times. Iterating yields the
-    operations that can come next. ``taken`` has one bit for each operation that was taken, and
-    ``left`` is the number of the others."""
+    operations that can come next. ``removed_mask`` has one bit for each operation that was taken, and
+    ``remaining`` is the number of the others."""
 
     def __init__(self, times: Sequence[tuple[float, float]]) -> None:
-        self.taken = 0
-        self.left = len(times)
+        self.removed_mask = 0
+        self.remaining = len(times)
         self._ends = [end for _, end in times]
         # Node 2i + 1 is the call of operation i, 2i + 2 its return, and 0 the head of the list.
         # Calls come before returns of the same time: such operations overlap, and either can be
@@ -32,7 +32,7 @@ class InFlight:
             + [(end, 1, 2 * i + 2) for i, (_, end) in enumerate(times)]
         )
         nodes = [0, *(node for _, _, node in order), 2 * len(times) + 1]
-        self._stop = nodes[-1]
+        self._tail = nodes[-1]
         self._next = [0] * len(nodes)
         self._prev = [0] * len(nodes)
         for before, after in pairwise(nodes):
@@ -40,33 +40,33 @@ class InFlight:
 
     def __iter__(self) -> Iterator[int]:
         node = self._next[0]
-        while node & 1 and node != self._stop:
+        while node & 1 and node != self._tail:
             yield node >> 1
             node = self._next[node]
 
-    def deadline(self) -> float:
+    def get_earliest_end_time(self) -> float:
         """Return the time of the first remaining return. Whatever comes next has started by
         then."""
         node = self._next[0]
-        while node & 1 and node != self._stop:
+        while node & 1 and node != self._tail:
             node = self._next[node]
-        return math.inf if node == self._stop else self._ends[(node >> 1) - 1]
+        return math.inf if node == self._tail else self._ends[(node >> 1) - 1]
 
-    def take(self, number: int) -> None:
+    def remove(self, index: int) -> None:
         """Take an operation out of the list."""
-        self.taken |= 1 << number
-        self.left -= 1
-        for node in (2 * number + 1, 2 * number + 2):
+        self.removed_mask |= 1 << index
+        self.remaining -= 1
+        for node in (2 * index + 1, 2 * index + 2):
             before, after = self._prev[node], self._next[node]
-            assert self._next[before] == node, f"operation {number} was taken already"
+            assert self._next[before] == node, f"operation {index} was taken already"
             self._next[before], self._prev[after] = after, before
 
-    def give_back(self, number: int) -> None:
-        """Undo the last `take` that has not been undone yet. It must have been for this
+    def restore(self, index: int) -> None:
+        """Undo the last `remove` that has not been undone yet. It must have been for this
         operation."""
-        self.taken &= ~(1 << number)
-        self.left += 1
-        for node in (2 * number + 2, 2 * number + 1):
+        self.removed_mask &= ~(1 << index)
+        self.remaining += 1
+        for node in (2 * index + 2, 2 * index + 1):
             before, after = self._prev[node], self._next[node]
-            assert self._next[before] == after, f"operation {number} was not taken last"
+            assert self._next[before] == after, f"operation {index} was not taken last"
             self._next[before] = self._prev[after] = node

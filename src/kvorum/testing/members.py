@@ -13,15 +13,15 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self, Unpack
 
-from kvorum.installed import require_server
-from kvorum.testing.processes import Life, MemberError, Template
+from kvorum.installed import require_server_installed
+from kvorum.testing.processes import ForkedMemberProcess, ForkServerClient, MemberError
 
 if TYPE_CHECKING:
     from kvorum.common.config.given import Settings
 
 HOST: Final = "127.0.0.1"
 
-DEFAULTS: Final[dict[str, object]] = {
+DEFAULT_SETTINGS: Final[dict[str, object]] = {
     "heartbeat_interval": 50,
     "election_timeout": 500,
     "unsafe_no_fsync": True,
@@ -29,7 +29,7 @@ DEFAULTS: Final[dict[str, object]] = {
 """Half of etcd's default intervals, so that a test does not wait long for the next leader. Writes
 are not synced, so they survive a kill, but not a power failure."""
 
-OURS: Final = frozenset(
+RESERVED_SETTINGS: Final = frozenset(
     {
         "name",
         "data_dir",
@@ -44,11 +44,11 @@ OURS: Final = frozenset(
 )
 """Settings that tests cannot choose, because the factory needs them."""
 
-AHEAD: Final = 2
+PRESTARTED_MEMBERS: Final = 2
 """How many members are started before a test asks for them. One would not be enough: it would not
 be ready if the previous test was very short."""
 
-KEPT_PORTS: Final = 100
+MAX_RETIRED_PORTS: Final = 100
 """How many ports of former members are kept from being used again. A client that a test has left
 running continues to look for its server, and must not find that of another test."""
 
@@ -61,16 +61,16 @@ class Member:
     """
 
     def __init__(
-        self, template: Template, folder: Path, name: str, settings: dict[str, object]
+        self, fork_server: ForkServerClient, directory: Path, name: str, settings: dict[str, object]
     ) -> None:
         self.name = name
         """The member's name, such as ``m1``."""
-        self._ports = (_Port(), _Port())
-        self._folder = folder
-        self._fellows: Sequence[Member] = [self]
-        self._template = template
+        self._ports = (_PortReservation(), _PortReservation())
+        self._directory = directory
+        self._cluster_members: Sequence[Member] = [self]
+        self._fork_server = fork_server
         self._settings = settings
-        self._life: Life | None = None
+        self._process: ForkedMemberProcess | None = None
         self._paused = self._isolated = False
 
     def __repr__(self) -> str:
@@ -99,7 +99,7 @@ class Member:
     @property
     def log(self) -> str:
         """Everything that the server has logged so far."""
-        path = self._folder / "log"
+        path = self._directory / "log"
         return path.read_text("utf-8", "replace") if path.exists() else ""
 
     def kill(self) -> None:
@@ -108,10 +108,10 @@ class Member:
         Its connections are closed, and new ones are refused. Everything that it has acknowledged is
         available again after `restart`.
         """
-        life, self._life = self._life, None
+        process, self._process = self._process, None
         self._paused = self._isolated = False
-        if life is not None:
-            life.end()
+        if process is not None:
+            process.kill()
 
     def restart(self) -> None:
         """Start the member again, with a working disk and network. If it is running, it is killed
@@ -123,7 +123,7 @@ class Member:
         """
         self.kill()
         self._start()
-        self._catch_up()
+        self._wait_until_caught_up()
 
     def pause(self) -> None:
         """Freeze the member's process, as on an overloaded machine.
@@ -131,16 +131,16 @@ class Member:
         Its connections stay open, but nothing responds until you call `resume`.
         """
         if not self._paused:
-            self._running().signal(signal.SIGSTOP)
+            self._require_process().send_signal(signal.SIGSTOP)
             self._paused = True
 
     def resume(self) -> None:
         """Let the member continue after `pause`. If there is a majority of members, wait until it
         has received everything written in the meantime."""
         if self._paused:
-            self._running().signal(signal.SIGCONT)
+            self._require_process().send_signal(signal.SIGCONT)
             self._paused = False
-            self._catch_up()
+            self._wait_until_caught_up()
 
     def isolate(self) -> None:
         """Cut the member off from the other members. Clients can still reach it.
@@ -148,15 +148,15 @@ class Member:
         Writes to it get no response. If it was the leader, the others elect a new one. `heal`
         reconnects it.
         """
-        self._ask("isolate")
+        self._send_command("isolate")
         self._isolated = True
 
     def heal(self) -> None:
         """Reconnect the member to the others after `isolate`. If there is a majority of members,
         wait until it has received everything written in the meantime."""
-        self._ask("heal")
+        self._send_command("heal")
         self._isolated = False
-        self._catch_up()
+        self._wait_until_caught_up()
 
     def slow_disk(self, seconds: float = 0.1) -> None:
         """Make every write to the member's disk take this many seconds longer. With 0, the disk is
@@ -166,7 +166,7 @@ class Member:
         """
         if not 0 <= seconds < 3600:
             raise ValueError(f"seconds must be at least 0 and less than 3600, not {seconds}")
-        self._ask("slow_disk", seconds)
+        self._send_command("slow_disk", seconds)
 
     def fill_disk(self) -> None:
         """Leave no space on the member's disk.
@@ -174,7 +174,7 @@ class Member:
         The next write to the disk fails, which stops the member, as it does in etcd. The request
         gets no response. `restart` frees the disk again.
         """
-        self._ask("fill_disk")
+        self._send_command("fill_disk")
 
     def compact(self) -> None:
         """Compact the history, as etcd's automatic compaction does.
@@ -182,7 +182,7 @@ class Member:
         The member then keeps only the current revision of each key. A watch that starts at an
         earlier revision fails.
         """
-        self._ask("compact")
+        self._send_command("compact")
 
     # --- for `Cluster` and `Factory` ------------------------------------------------------------
 
@@ -191,64 +191,68 @@ class Member:
         return f"http://{HOST}:{self._ports[1].number}"
 
     @property
-    def _present(self) -> bool:
+    def _is_available(self) -> bool:
         """Whether the member can take part in the cluster's decisions."""
-        away = self._paused or self._isolated or self._life is None
-        return not away and not self._running().ended
+        unavailable = self._paused or self._isolated or self._process is None
+        return not unavailable and not self._require_process().has_exited
 
     def _start(self) -> None:
         """Start the member's process without waiting for it."""
-        own = {
+        managed = {
             "name": self.name,
-            "data_dir": self._folder / "data",
+            "data_dir": self._directory / "data",
             "listen_client_urls": self.url,
             "listen_peer_urls": self._peer_url,
-            "initial_cluster": ",".join(f"{m.name}={m._peer_url}" for m in self._fellows),
+            "initial_cluster": ",".join(f"{m.name}={m._peer_url}" for m in self._cluster_members),
         }
-        self._life = Life(self._template, self._folder, DEFAULTS | self._settings | own)
+        self._process = ForkedMemberProcess(
+            self._fork_server, self._directory, DEFAULT_SETTINGS | self._settings | managed
+        )
 
-    def _catch_up(self) -> None:
+    def _wait_until_caught_up(self) -> None:
         """Wait until all running members accept clients, and this one has received everything
         written so far. Return immediately if there is no majority from which it could learn that.
         Raises MemberError if the member has stopped."""
-        if self._running().ended:
-            raise self._death()
-        if self._present and self._has_majority():
-            for member in self._fellows:
-                if member._present:
+        if self._require_process().has_exited:
+            raise self._reap_and_build_error()
+        if self._is_available and self._has_majority():
+            for member in self._cluster_members:
+                if member._is_available:
                     member._wait_ready()
-            self._ask("catch_up")
+            self._send_command("catch_up")
 
     def _has_majority(self) -> bool:
-        return 2 * sum(member._present for member in self._fellows) > len(self._fellows)
+        return 2 * sum(member._is_available for member in self._cluster_members) > len(
+            self._cluster_members
+        )
 
-    def _running(self) -> Life:
-        if self._life is None:
+    def _require_process(self) -> ForkedMemberProcess:
+        if self._process is None:
             raise MemberError(f"{self.name} is not running: call restart() first")
-        return self._life
+        return self._process
 
     def _wait_ready(self) -> None:
         try:
-            self._running().wait_ready()
+            self._require_process().wait_ready()
         except EOFError:
-            raise self._death() from None
+            raise self._reap_and_build_error() from None
 
-    def _ask(self, *question: object) -> Any:
-        life = self._running()
+    def _send_command(self, *command: object) -> Any:
+        process = self._require_process()
         if self._paused:
             raise MemberError(f"{self.name} is paused: call resume() first")
-        if not (life.ready or self._has_majority()):
+        if not (process.ready or self._has_majority()):
             raise MemberError(f"{self.name} is waiting for a majority of the members")
         self._wait_ready()
         try:
-            return life.ask(*question)
+            return process.send_command(*command)
         except EOFError:
-            raise self._death() from None
+            raise self._reap_and_build_error() from None
 
-    def _death(self) -> MemberError:
+    def _reap_and_build_error(self) -> MemberError:
         self.kill()
-        last = "\n".join(self.log.splitlines()[-10:])
-        return MemberError(f"{self.name} has stopped. Its last log lines:\n{last}")
+        log_tail = "\n".join(self.log.splitlines()[-10:])
+        return MemberError(f"{self.name} has stopped. Its last log lines:\n{log_tail}")
 
 
 class Cluster:
@@ -269,12 +273,12 @@ class Cluster:
 
         Raises MemberError if too few members are available to elect one.
         """
-        present = [member for member in self.members if member._present]
-        if 2 * len(present) <= len(self.members):
+        available = [member for member in self.members if member._is_available]
+        if 2 * len(available) <= len(self.members):
             raise MemberError(
                 "there is no leader, because a majority of the members is unavailable"
             )
-        name = present[0]._ask("leader")
+        name = available[0]._send_command("leader")
         return next(member for member in self.members if member.name == name)
 
 
@@ -287,87 +291,92 @@ class Factory:
     """
 
     def __enter__(self) -> Self:
-        require_server("kvorum.testing")
-        self._template = Template()
-        self._numbers = count(1)
-        self._next: deque[Member] = deque()
-        self._ports: deque[_Port] = deque()
+        require_server_installed("kvorum.testing")
+        self._fork_server = ForkServerClient()
+        self._directory_ids = count(1)
+        self._prestarted: deque[Member] = deque()
+        self._retired_ports: deque[_PortReservation] = deque()
         return self
 
     def __exit__(self, *_: object) -> None:
-        while self._next:
-            self._remove(self._next.popleft())
-        while self._ports:
-            self._ports.popleft().close()
-        self._template.close()
+        while self._prestarted:
+            self._destroy_member(self._prestarted.popleft())
+        while self._retired_ports:
+            self._retired_ports.popleft().close()
+        self._fork_server.close()
 
     @contextmanager
     def member(self, **settings: Unpack[Settings]) -> Iterator[Member]:
         """Create a member. The settings are etcd's flags with underscores, such as
         ``quota_backend_bytes=1 << 24``. Raises MemberError if the member cannot run with them, and
         TypeError for settings that the factory needs itself."""
-        ready = self._next and not settings
-        member = self._next.popleft() if ready else self._started(1, settings)[0]
+        ready = self._prestarted and not settings
+        member = self._prestarted.popleft() if ready else self._start_members(1, settings)[0]
         try:
-            member._catch_up()
-            while len(self._next) < AHEAD:
-                self._next += self._started(1, {})
+            member._wait_until_caught_up()
+            while len(self._prestarted) < PRESTARTED_MEMBERS:
+                self._prestarted += self._start_members(1, {})
             yield member
         finally:
-            self._remove(member)
+            self._destroy_member(member)
 
     @contextmanager
     def cluster(self, size: int = 3, **settings: Unpack[Settings]) -> Iterator[Cluster]:
         """Create a cluster of ``size`` members, named m1, m2 and so on. They all get the same
         settings."""
-        members = self._started(size, settings)
+        members = self._start_members(size, settings)
         try:
             for member in members:
-                member._catch_up()
+                member._wait_until_caught_up()
             yield Cluster(members)
         finally:
             for member in members:
-                self._remove(member)
+                self._destroy_member(member)
 
-    def _started(self, size: int, settings: Settings) -> list[Member]:
+    def _start_members(self, size: int, settings: Settings) -> list[Member]:
         """Start new members, and return them before they are ready."""
-        own = settings.keys() & OURS
-        if own:
-            raise TypeError(f"the factory sets {', '.join(sorted(own))} itself")
-        folder = self._template.folder
+        reserved = settings.keys() & RESERVED_SETTINGS
+        if reserved:
+            raise TypeError(f"the factory sets {', '.join(sorted(reserved))} itself")
+        directory = self._fork_server.directory
         members = [
-            Member(self._template, folder / str(next(self._numbers)), f"m{1 + i}", dict(settings))
+            Member(
+                self._fork_server,
+                directory / str(next(self._directory_ids)),
+                f"m{1 + i}",
+                dict(settings),
+            )
             for i in range(size)
         ]
         # Before any of them starts, because each receives the addresses of all.
         for member in members:
-            member._fellows = members
+            member._cluster_members = members
         for member in members:
             member._start()
         return members
 
-    def _remove(self, member: Member) -> None:
+    def _destroy_member(self, member: Member) -> None:
         member.kill()
-        self._template.ask("remove", member._folder)
+        self._fork_server.send_command("remove", member._directory)
         client, peer = member._ports
         peer.close()  # only members of the same cluster use this port, and they are removed, too
-        self._ports.append(client)
-        if len(self._ports) > KEPT_PORTS:
-            self._ports.popleft().close()
+        self._retired_ports.append(client)
+        if len(self._retired_ports) > MAX_RETIRED_PORTS:
+            self._retired_ports.popleft().close()
 
 
-class _Port:
+class _PortReservation:
     """A free port. On Linux, it stays reserved until `close`, even while its member is down."""
 
     def __init__(self) -> None:
-        self._holder = socket.socket()
-        self._holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        self._holder.bind((HOST, 0))
-        self.number: int = self._holder.getsockname()[1]
+        self._socket = socket.socket()
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self._socket.bind((HOST, 0))
+        self.number: int = self._socket.getsockname()[1]
         # Linux lets two sockets bind the same port as long as only one of them listens. On other
         # systems, the holder would keep the member from using the port.
         if sys.platform != "linux":
             self.close()
 
     def close(self) -> None:
-        self._holder.close()
+        self._socket.close()

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvorum.installed import require_server
+from kvorum.installed import require_server_installed
 from kvorum.testing.members import Cluster, Factory, Member
 
 
@@ -18,7 +18,7 @@ from kvorum.testing.members import Cluster, Factory, Member
 def kvorum_factory() -> Iterator[Factory]:
     """Creates members and clusters with your own settings, or for fixtures of another scope."""
     try:
-        require_server("This fixture")
+        require_server_installed("This fixture")
     except ImportError as error:
         raise pytest.fail.Exception(str(error), pytrace=False) from None
     with Factory() as factory:

@@ -20,10 +20,10 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any, Final
 
-ANSWER_SECONDS: Final = 60.0
+RESPONSE_TIMEOUT_SECONDS: Final = 60.0
 """Seconds to wait for a response. Even on an overloaded machine, none arrives after that."""
 
-PYTHON_SETTINGS: Final = frozenset(
+INHERITED_PYTHON_ENV_VARS: Final = frozenset(
     {"PYTHONPATH", "PYTHONHOME", "PYTHONPYCACHEPREFIX", "PYTHONDONTWRITEBYTECODE"}
 )
 """Environment variables that tell Python where to find its modules."""
@@ -33,118 +33,118 @@ class MemberError(Exception):
     """Raised when a member cannot do what a test asks for, or has stopped unexpectedly."""
 
 
-class Channel:
+class ProcessControlChannel:
     """Sends requests to another process, and waits for the responses. Threads take turns."""
 
-    def __init__(self, end: socket.socket) -> None:
-        end.settimeout(ANSWER_SECONDS)
-        self._end = end
-        self._answers = end.makefile("rb")
-        self._turn = threading.Lock()
-        self._asked = 0
+    def __init__(self, sock: socket.socket) -> None:
+        sock.settimeout(RESPONSE_TIMEOUT_SECONDS)
+        self._socket = sock
+        self._reader = sock.makefile("rb")
+        self._lock = threading.Lock()
+        self._last_request_id = 0
 
     def wait_ready(self) -> Any:
         """Wait until the process is ready, and return its first result. Raises the errors of
-        `ask`."""
-        with self._turn:
-            return self._answer(0)
+        `send_command`."""
+        with self._lock:
+            return self._read_response(0)
 
-    def ask(self, *question: object, lent: socket.socket | None = None) -> Any:
-        """Send a request and return the result. The socket ``lent`` is sent along with it.
+    def send_command(self, *command: object, pass_socket: socket.socket | None = None) -> Any:
+        """Send a request and return the result. The socket ``pass_socket`` is sent along with it.
 
         Raises EOFError if the process has stopped, and MemberError if it cannot carry out the
         request.
         """
-        with self._turn:
-            self._asked += 1
-            line = json.dumps((self._asked, *question), default=str).encode() + b"\n"
+        with self._lock:
+            self._last_request_id += 1
+            line = json.dumps((self._last_request_id, *command), default=str).encode() + b"\n"
             try:
-                if lent is None:
-                    self._end.sendall(line)
+                if pass_socket is None:
+                    self._socket.sendall(line)
                 else:
-                    socket.send_fds(self._end, [line], [lent.fileno()])
+                    socket.send_fds(self._socket, [line], [pass_socket.fileno()])
             except OSError as error:
                 raise EOFError from error
-            return self._answer(self._asked)
+            return self._read_response(self._last_request_id)
 
-    def _answer(self, wanted: int) -> Any:
+    def _read_response(self, request_id: int) -> Any:
         """Read the response with this number. Skip responses whose callers were interrupted by
         Ctrl-C."""
-        number = -1
-        while number != wanted:
+        response_id = -1
+        while response_id != request_id:
             try:
-                line = self._answers.readline()
+                line = self._reader.readline()
             except TimeoutError:
                 raise MemberError(
-                    f"the member did not respond within {ANSWER_SECONDS:g} s"
+                    f"the member did not respond within {RESPONSE_TIMEOUT_SECONDS:g} s"
                 ) from None
             except OSError:
                 line = b""
             if not line:
                 raise EOFError
-            number, value, error = json.loads(line)
+            response_id, value, error = json.loads(line)
         if error:
             raise MemberError(error)
         return value
 
     @property
-    def ended(self) -> bool:
+    def has_exited(self) -> bool:
         """Whether the other process has stopped. Do not use this while waiting for a response."""
         poller = select.poll()
-        poller.register(self._end, select.POLLIN)
-        return bool(poller.poll(0)) and not self._end.recv(1, socket.MSG_PEEK)
+        poller.register(self._socket, select.POLLIN)
+        return bool(poller.poll(0)) and not self._socket.recv(1, socket.MSG_PEEK)
 
     def close(self) -> None:
         # The other end may already be closed.
         with suppress(OSError):
             # A fork of the tests may have a copy of the socket, which ``close`` alone would leave
             # open.
-            self._end.shutdown(socket.SHUT_RDWR)
-        self._answers.close()
-        self._end.close()
+            self._socket.shutdown(socket.SHUT_RDWR)
+        self._reader.close()
+        self._socket.close()
 
 
-class Template:
+class ForkServerClient:
     """The process from which members are forked; see the module `template`. However the tests'
     process ends, this one then stops, too, and removes all members and their data."""
 
-    def __init__(self, program: Sequence[str] = ("kvorum.testing.template",)) -> None:
-        """``program`` is the module to run, followed by its first arguments.
+    def __init__(self, module_args: Sequence[str] = ("kvorum.testing.template",)) -> None:
+        """``module_args`` is the module to run, followed by its first arguments.
 
         Raises MemberError if the process cannot start.
         """
-        end, theirs = socket.socketpair()
-        self._channel = Channel(end)
+        sock, child_sock = socket.socketpair()
+        self._channel = ProcessControlChannel(sock)
         # A file instead of a pipe, because nothing reads from it while the tests run, and a full
         # pipe would block the process.
-        self._errors = TemporaryFile()  # noqa: SIM115 - closed by `close`
+        self._output_file = TemporaryFile()  # noqa: SIM115 - closed by `close`
         # With -P, Python does not mistake a module in the tests' directory for one of its own.
-        command = [sys.executable, "-P", "-m", *program, str(theirs.fileno())]
-        with theirs:
+        command = [sys.executable, "-P", "-m", *module_args, str(child_sock.fileno())]
+        with child_sock:
             self._process = subprocess.Popen(
                 command,
                 stdin=subprocess.DEVNULL,
-                stdout=self._errors,
-                stderr=self._errors,
-                env=_environment(),
-                pass_fds=[theirs.fileno()],
+                stdout=self._output_file,
+                stderr=self._output_file,
+                env=_build_child_environment(),
+                pass_fds=[child_sock.fileno()],
                 # Ctrl-C is meant for the tests, which still need their members to clean up.
                 start_new_session=True,
             )
         try:
-            self.folder = Path(self._channel.wait_ready())
+            self.directory = Path(self._channel.wait_ready())
         except BaseException as error:
-            self._errors.seek(0)
-            text = self._errors.read().decode("utf-8", "replace")
+            self._output_file.seek(0)
+            text = self._output_file.read().decode("utf-8", "replace")
             self.close()
             if isinstance(error, EOFError):
                 raise MemberError(f"cannot start the process that runs members:\n{text}") from None
             raise
 
-    def ask(self, *question: object, lent: socket.socket | None = None) -> Any:
+    def send_command(self, *command: object, pass_socket: socket.socket | None = None) -> Any:
         """Send a request to the process from which members are forked. Raises MemberError."""
         try:
-            return self._channel.ask(*question, lent=lent)
+            return self._channel.send_command(*command, pass_socket=pass_socket)
         except EOFError:
             raise MemberError("the process that starts members was killed") from None
 
@@ -152,35 +152,39 @@ class Template:
         """Stop all members and remove their data."""
         self._channel.close()
         try:
-            self._process.wait(ANSWER_SECONDS)
+            self._process.wait(RESPONSE_TIMEOUT_SECONDS)
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()
-        self._errors.close()
+        self._output_file.close()
 
 
-def _environment() -> dict[str, str]:
+def _build_child_environment() -> dict[str, str]:
     """Return the environment without variables that make Python slow or strict, or measure its
     coverage."""
-    kept = {
+    inherited = {
         name: value
         for name, value in os.environ.items()
-        if name in PYTHON_SETTINGS or not name.startswith(("PYTHON", "COV"))
+        if name in INHERITED_PYTHON_ENV_VARS or not name.startswith(("PYTHON", "COV"))
     }
     # Without this, macOS can abort a fork of a process that has ever had a second thread.
-    return kept | {"OBJC_DISABLE_INITIALIZE_FORK_SAFETY": "YES"}
+    return inherited | {"OBJC_DISABLE_INITIALIZE_FORK_SAFETY": "YES"}
 
 
-class Life(Channel):
+class ForkedMemberProcess(ProcessControlChannel):
     """One process of a member, from start to end."""
 
-    def __init__(self, template: Template, folder: Path, settings: dict[str, object]) -> None:
-        self._template = template
+    def __init__(
+        self, fork_server: ForkServerClient, directory: Path, settings: dict[str, object]
+    ) -> None:
+        self._fork_server = fork_server
         self.ready = False
-        end, theirs = socket.socketpair()
-        super().__init__(end)
-        with theirs:
-            self.pid = template.ask("start", folder, settings, lent=theirs)
+        sock, child_sock = socket.socketpair()
+        super().__init__(sock)
+        with child_sock:
+            self.pid = fork_server.send_command(
+                "start", directory, settings, pass_socket=child_sock
+            )
 
     def wait_ready(self) -> None:
         """Wait until the member accepts clients. Raises EOFError and MemberError."""
@@ -188,10 +192,10 @@ class Life(Channel):
             super().wait_ready()
             self.ready = True
 
-    def signal(self, number: signal.Signals) -> None:
+    def send_signal(self, signum: signal.Signals) -> None:
         """Send a signal, and wait until it has taken effect."""
-        self._template.ask("signal", self.pid, number)
+        self._fork_server.send_command("signal", self.pid, signum)
 
-    def end(self) -> None:
-        self.signal(signal.SIGKILL)
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
         self.close()

@@ -5,57 +5,59 @@ from __future__ import annotations
 import random
 from pathlib import Path
 
-from tests.e2e.auth.cases import Case, Cases
-from tests.e2e.auth.pair import FLAGS, Asked
-from tests.e2e.auth.test_like_etcd import CASES, EVERYBODY, STRANGERS
+from tests.e2e.auth.cases import AuthCase, AuthCaseGenerator
+from tests.e2e.auth.pair import SERVER_FLAGS, AuthTestServer
+from tests.e2e.auth.test_like_etcd import ALL_CALLERS, CASE_COUNT, INVALID_TOKENS
 from tests.harness.cluster import start_cluster
 from tests.harness.member import MemberFactory
 from tests.harness.rpc import HASH_KV, STATUS
 from tests.harness.wait import wait_for
 
 
-def test_all_members_hold_the_same_whoever_asked_whom(
-    members: MemberFactory, new_etcd: Path, kvorum: Path, seed: int
+def test_members_converge_after_requests_to_random_members(
+    members: MemberFactory, etcd37_binary: Path, kvorum: Path, seed: int
 ) -> None:
     """Tokens of one member are good at the others, at once."""
-    made = [
-        members(binary, name=name, flags=[*FLAGS])
-        for name, binary in (("a", kvorum), ("b", new_etcd), ("c", kvorum))
+    processes = [
+        members(binary, name=name, flags=[*SERVER_FLAGS])
+        for name, binary in (("a", kvorum), ("b", etcd37_binary), ("c", kvorum))
     ]
-    start_cluster(made)
-    first = Asked(made[0], STRANGERS)
-    first.set_up()
-    asked = [first, *(Asked(each, first.tokens) for each in made[1:])]
+    start_cluster(processes)
+    first = AuthTestServer(processes[0], INVALID_TOKENS)
+    first.set_up_auth()
+    servers = [first, *(AuthTestServer(member, first.tokens) for member in processes[1:])]
     rng = random.Random(seed)
-    cases = Cases(rng, EVERYBODY)
+    cases = AuthCaseGenerator(rng, ALL_CALLERS)
     codes = []
-    for number in range(CASES // 5):
+    for number in range(CASE_COUNT // 5):
         if number % 100 == 0:
-            log_in_anywhere(rng, asked)
-        codes.append(rng.choice(asked).ask(cases.next()).code)
+            check_new_token_on_all_members(rng, servers)
+        codes.append(rng.choice(servers).send_request(cases.next_case()).code)
     assert (
         min(codes.count(code) for code in ("OK", "PERMISSION_DENIED", "UNAUTHENTICATED"))
-        > CASES // 100
+        > CASE_COUNT // 100
     )
-    wait_for(lambda: len({_hash(each) for each in asked}) == 1, "all to hold the same keys")
-    records = [each.records() for each in asked]
+    wait_for(
+        lambda: len({_get_kv_hash(server) for server in servers}) == 1, "all to hold the same keys"
+    )
+    records = [server.dump_auth_buckets() for server in servers]
     assert records[0] == records[1] == records[2], seed
 
 
-def log_in_anywhere(rng: random.Random, asked: list[Asked]) -> None:
+def check_new_token_on_all_members(rng: random.Random, servers: list[AuthTestServer]) -> None:
     """A new token of one member, which then all have to know. etcd's may need a moment: it does not
     wait for the entry that brings the token, but for the one before it."""
-    token = rng.choice(asked).log_in("open")
-    status = Case("open", STATUS.path, STATUS.request())
-    for each in asked:
-        each.tokens["open"] = token
-        if each.member.name == "b":
-            wait_for(lambda each=each: each.ask(status).ok, "etcd to know a token")  # type: ignore[misc]
+    token = rng.choice(servers).log_in("open")
+    status = AuthCase("open", STATUS.path, STATUS.request())
+    for server in servers:
+        server.tokens["open"] = token
+        if server.member.name == "b":
+            wait_for(lambda server=server: server.send_request(status).ok, "etcd to know a token")  # type: ignore[misc]
         else:
-            reply = each.ask(status)
-            assert reply.ok, (each.member.name, token, reply)
+            reply = server.send_request(status)
+            assert reply.ok, (server.member.name, token, reply)
 
 
-def _hash(asked: Asked) -> int:
-    reply = asked.ask(Case("root", HASH_KV.path, HASH_KV.request()))
+def _get_kv_hash(server: AuthTestServer) -> int:
+    reply = server.send_request(AuthCase("root", HASH_KV.path, HASH_KV.request()))
     return int(HASH_KV.response.FromString(reply.body).hash)

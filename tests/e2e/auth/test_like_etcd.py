@@ -17,23 +17,28 @@ import grpc
 import jwt
 
 from kvorum.common import errors
-from tests.e2e.auth.cases import GRANTS, Case, Cases
-from tests.e2e.auth.pair import Asked, outcome, pair_of, tls_flags
-from tests.harness.binaries import Binaries
-from tests.harness.certificates import Authority
+from tests.e2e.auth.cases import USER_PERMISSIONS, AuthCase, AuthCaseGenerator
+from tests.e2e.auth.pair import (
+    AuthTestServer,
+    make_client_cert_auth_flags,
+    normalize_response,
+    start_server_pair,
+)
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.certificates import CertificateAuthority
 from tests.harness.member import MemberFactory
-from tests.harness.rpc import HASH_KV, Reply
+from tests.harness.rpc import HASH_KV, RpcResult
 
-CASES: Final = int(os.environ.get("KVORUM_DIFF_STEPS") or 1_500)
-SECRET: Final = b"a secret of at least thirty-two bytes"
-STRANGERS: Final = {"garbage": "garbage", "unknown": "AbcdefghijklmnoP.5"}
+CASE_COUNT: Final = int(os.environ.get("KVORUM_DIFF_STEPS") or 1_500)
+JWT_SECRET: Final = b"a secret of at least thirty-two bytes"
+INVALID_TOKENS: Final = {"garbage": "garbage", "unknown": "AbcdefghijklmnoP.5"}
 """Callers with tokens that are none. One without is called nobody."""
 
-EVERYBODY: Final = [
+ALL_CALLERS: Final = [
     *("root", "root", "one", "prefix", "open", "open", "roleless", "deleted", "nobody"),
-    *STRANGERS,
+    *INVALID_TOKENS,
 ]
-OLD_METHODS: Final = frozenset(
+ETCD35_METHODS: Final = frozenset(
     (
         *("Range", "Put", "DeleteRange", "Authenticate", "AuthEnable"),
         *("UserAdd", "UserGet", "UserList", "UserDelete", "UserChangePassword"),
@@ -42,118 +47,138 @@ OLD_METHODS: Final = frozenset(
     )
 )
 
-Outcome = tuple[str, str, str]
+NormalizedResponse = tuple[str, str, str]
 
 
-def is_wanted(case: Case, old: Outcome, new: Outcome) -> bool:
+def is_intentional_difference(
+    case: AuthCase, expected: NormalizedResponse, actual: NormalizedResponse
+) -> bool:
     """Whether this difference from etcd is on purpose."""
     method = case.path.rpartition("/")[2]
     if method == "Authenticate":  # that a user has no password is not told to everybody
-        return "no password user" in old[1] and new[1] == errors.AuthFailed.message
-    if method == "Txn" and case.who == "nobody":  # it touches no key, but the log
-        return (old[0], new[1]) == ("OK", errors.UserEmpty.message)
-    if method == "RangeStream" and new[1] == errors.AuthOldRevision.message:
-        return old[0] == "OK"  # etcd says so, too, but after it has sent everything
+        return "no password user" in expected[1] and actual[1] == errors.AuthFailed.message
+    if method == "Txn" and case.caller == "nobody":  # it touches no key, but the log
+        return (expected[0], actual[1]) == ("OK", errors.UserEmpty.message)
+    if method == "RangeStream" and actual[1] == errors.AuthOldRevision.message:
+        return expected[0] == "OK"  # etcd says so, too, but after it has sent everything
     return False
 
 
-class Run:
+class DifferentialRunner:
     """Puts cases to both servers, and stops at the first difference."""
 
-    def __init__(self, pair: tuple[Asked, Asked], seed: int, cases: Cases) -> None:
+    def __init__(
+        self, pair: tuple[AuthTestServer, AuthTestServer], seed: int, cases: AuthCaseGenerator
+    ) -> None:
         self.pair = pair
         self.counts: dict[str, int] = {}
         self._seed = seed
         self._cases = cases
 
-    def go(self, count: int) -> None:
+    def compare_responses(self, count: int) -> None:
         for number in range(count):
-            case = self._cases.next()
-            replies: list[Reply] = [asked.ask(case) for asked in self.pair]
-            old, new = (outcome(case.path, reply) for reply in replies)
-            assert new == old or is_wanted(case, old, new), (self._seed, number, case)
-            self.counts[new[0]] = self.counts.get(new[0], 0) + 1
+            case = self._cases.next_case()
+            replies: list[RpcResult] = [server.send_request(case) for server in self.pair]
+            expected, actual = (normalize_response(case.path, reply) for reply in replies)
+            assert actual == expected or is_intentional_difference(case, expected, actual), (
+                self._seed,
+                number,
+                case,
+            )
+            self.counts[actual[0]] = self.counts.get(actual[0], 0) + 1
 
     def compare_state(self) -> None:
-        old, new = (asked.records() for asked in self.pair)
-        assert new == old
+        expected, actual = (server.dump_auth_buckets() for server in self.pair)
+        assert actual == expected
         hashes = []
-        for asked in self.pair:
+        for server in self.pair:
             message = HASH_KV.request().SerializeToString()
-            metadata = [("token", asked.tokens["root"])]
-            reply = asked.client.raw(HASH_KV.path, message, metadata=metadata)
+            metadata = [("token", server.tokens["root"])]
+            reply = server.client.call_raw(HASH_KV.path, message, metadata=metadata)
             hashes.append(HASH_KV.response.FromString(reply.body).hash)
         assert hashes[0] == hashes[1]
 
-    def restart(self) -> None:
-        for asked in self.pair:
-            asked.restart()
+    def restart_servers(self) -> None:
+        for server in self.pair:
+            server.restart()
 
 
-def test_everybody_gets_the_same_answers(
-    members: MemberFactory, new_etcd: Path, kvorum: Path, seed: int
+def test_simple_token_responses_match_etcd(
+    members: MemberFactory, etcd37_binary: Path, kvorum: Path, seed: int
 ) -> None:
-    pair = pair_of(members, (new_etcd, kvorum), [], STRANGERS)
-    run = Run(pair, seed, Cases(random.Random(seed), EVERYBODY))
-    run.go(CASES * 9 // 10)
-    run.compare_state()
-    run.restart()
-    run.compare_state()
-    run.go(CASES // 10)
-    run.compare_state()
-    assert min(run.counts.get(code, 0) for code in ("OK", "PERMISSION_DENIED")) > CASES // 10
+    pair = start_server_pair(members, (etcd37_binary, kvorum), [], INVALID_TOKENS)
+    runner = DifferentialRunner(pair, seed, AuthCaseGenerator(random.Random(seed), ALL_CALLERS))
+    runner.compare_responses(CASE_COUNT * 9 // 10)
+    runner.compare_state()
+    runner.restart_servers()
+    runner.compare_state()
+    runner.compare_responses(CASE_COUNT // 10)
+    runner.compare_state()
+    assert (
+        min(runner.counts.get(code, 0) for code in ("OK", "PERMISSION_DENIED")) > CASE_COUNT // 10
+    )
 
 
-def test_signed_tokens_get_the_same_answers(
-    members: MemberFactory, new_etcd: Path, kvorum: Path, seed: int, tmp_path: Path
+def test_jwt_responses_match_etcd(
+    members: MemberFactory, etcd37_binary: Path, kvorum: Path, seed: int, tmp_path: Path
 ) -> None:
     """Those of an old and of a future auth revision, without an end, and expired ones, too."""
-    (tmp_path / "secret").write_bytes(SECRET)
+    (tmp_path / "secret").write_bytes(JWT_SECRET)
     flag = f"--auth-token=jwt,sign-method=HS256,priv-key={tmp_path / 'secret'}"
     now = int(time.time())
     tokens = {
-        "old": signed("root", 1, exp=now + 9999),
-        "old one": signed("one", 1, exp=now + 9999),
-        "future": signed("open", 10**6, exp=now + 9999),
-        "endless": signed("prefix", 10**6),
-        "expired": signed("root", 10**6, exp=now - 1),
-        "forged": jwt.encode({"username": "root", "revision": 10**6}, SECRET[::-1]),
-        "unknown": signed("eve", 10**6),
+        "old": sign_jwt("root", 1, exp=now + 9999),
+        "old one": sign_jwt("one", 1, exp=now + 9999),
+        "future": sign_jwt("open", 10**6, exp=now + 9999),
+        "endless": sign_jwt("prefix", 10**6),
+        "expired": sign_jwt("root", 10**6, exp=now - 1),
+        "forged": jwt.encode({"username": "root", "revision": 10**6}, JWT_SECRET[::-1]),
+        "unknown": sign_jwt("eve", 10**6),
         "garbage": "a.b.c",
     }
-    pair = pair_of(members, (new_etcd, kvorum), [flag], tokens)
-    run = Run(pair, seed, Cases(random.Random(seed), [*tokens, "root"]))
-    run.go(CASES // 5)
-    run.compare_state()
+    pair = start_server_pair(members, (etcd37_binary, kvorum), [flag], tokens)
+    runner = DifferentialRunner(
+        pair, seed, AuthCaseGenerator(random.Random(seed), [*tokens, "root"])
+    )
+    runner.compare_responses(CASE_COUNT // 5)
+    runner.compare_state()
 
 
-def test_who_is_named_by_a_certificate_gets_the_same_answers(
-    members: MemberFactory, new_etcd: Path, kvorum: Path, seed: int, tmp_path: Path
+def test_client_certificate_responses_match_etcd(
+    members: MemberFactory, etcd37_binary: Path, kvorum: Path, seed: int, tmp_path: Path
 ) -> None:
-    authority = Authority(tmp_path)
-    pair = pair_of(members, (new_etcd, kvorum), tls_flags(authority), {})
-    known = ("root", *GRANTS, "roleless", "deleted", "eve", "")
-    for name in known:
-        files = authority.issue(name, file=f"client {name}")
+    ca = CertificateAuthority(tmp_path)
+    pair = start_server_pair(members, (etcd37_binary, kvorum), make_client_cert_auth_flags(ca), {})
+    common_names = ("root", *USER_PERMISSIONS, "roleless", "deleted", "eve", "")
+    for name in common_names:
+        files = ca.issue(name, file=f"client {name}")
         credentials = grpc.ssl_channel_credentials(
-            authority.pem, Path(files.key).read_bytes(), Path(files.cert).read_bytes()
+            ca.pem, Path(files.key).read_bytes(), Path(files.cert).read_bytes()
         )
-        for asked in pair:
-            asked.know(f"named {name}", credentials)
-    run = Run(pair, seed, Cases(random.Random(seed), [f"named {name}" for name in known]))
-    run.go(CASES // 5)
-    run.compare_state()
-    assert min(run.counts.get(code, 0) for code in ("OK", "PERMISSION_DENIED")) > CASES // 50
+        for server in pair:
+            server.add_certificate_client(f"named {name}", credentials)
+    runner = DifferentialRunner(
+        pair,
+        seed,
+        AuthCaseGenerator(random.Random(seed), [f"named {name}" for name in common_names]),
+    )
+    runner.compare_responses(CASE_COUNT // 5)
+    runner.compare_state()
+    assert (
+        min(runner.counts.get(code, 0) for code in ("OK", "PERMISSION_DENIED")) > CASE_COUNT // 50
+    )
 
 
-def signed(user: str, revision: int, **claims: int) -> str:
-    return jwt.encode({"username": user, "revision": revision, **claims}, SECRET)
+def sign_jwt(user: str, revision: int, **claims: int) -> str:
+    return jwt.encode({"username": user, "revision": revision, **claims}, JWT_SECRET)
 
 
-def test_the_stock_etcd_gives_the_same_answers_where_the_rules_are_old(
-    members: MemberFactory, reference: Binaries, kvorum: Path, seed: int
+def test_responses_match_etcd35_for_unchanged_methods(
+    members: MemberFactory, etcd35: EtcdBinaries, kvorum: Path, seed: int
 ) -> None:
-    pair = pair_of(members, (reference.etcd, kvorum), [], STRANGERS)
-    run = Run(pair, seed, Cases(random.Random(seed), EVERYBODY, OLD_METHODS))
-    run.go(CASES // 5)
-    run.compare_state()
+    pair = start_server_pair(members, (etcd35.etcd, kvorum), [], INVALID_TOKENS)
+    runner = DifferentialRunner(
+        pair, seed, AuthCaseGenerator(random.Random(seed), ALL_CALLERS, ETCD35_METHODS)
+    )
+    runner.compare_responses(CASE_COUNT // 5)
+    runner.compare_state()

@@ -10,93 +10,97 @@ from threading import Event
 import pytest
 
 from kvorum.common import errors
-from kvorum.member.server.users import passwords as module
-from kvorum.member.server.users.passwords import Passwords
-from tests.harness.loops import story
+from kvorum.member.server.users import passwords as passwords_module
+from kvorum.member.server.users.passwords import PasswordHasher
+from tests.harness.loops import async_test
 
-CORES = os.cpu_count() or 1
+CPU_COUNT = os.cpu_count() or 1
 
 
-class Hashing:
-    """Passwords of clients; a hash is made when ``step`` lets it, and ``made`` tells whose."""
+class GatedPasswordHasher:
+    """Passwords of clients; a hash is made when ``step`` lets it, and ``completed`` tells whose."""
 
     def __init__(self) -> None:
-        self.made: list[str] = []
-        self.crowded: list[bool] = []
+        self.completed: list[str] = []
+        self.backpressure_events: list[bool] = []
         self.gates: list[Event] = []
         self.loop = asyncio.get_running_loop()
-        self.passwords = Passwords(4, self.loop, crowd=self.crowded.append)
+        self.passwords = PasswordHasher(
+            4, self.loop, on_busy_change=self.backpressure_events.append
+        )
 
-    def ask(self, client: str) -> asyncio.Task[None]:
-        return asyncio.ensure_future(self.passwords._run(self._work(client), client))
+    def submit_job(self, client: str) -> asyncio.Task[None]:
+        return asyncio.ensure_future(self.passwords._run_in_thread(self._make_job(client), client))
 
-    def _work(self, client: str) -> Callable[[], None]:
+    def _make_job(self, client: str) -> Callable[[], None]:
         gate = Event()
 
-        def work() -> None:
+        def run_job() -> None:
             self.loop.call_soon_threadsafe(self.gates.append, gate)
             gate.wait()
-            self.made.append(client)
+            self.completed.append(client)
 
-        return work
+        return run_job
 
-    async def begun(self, count: int) -> None:
+    async def wait_until_started(self, count: int) -> None:
         """Until so many have a thread."""
         while len(self.gates) < count:  # noqa: ASYNC110 - threads tell of it, one by one
             await asyncio.sleep(0)
 
-    def open_all(self) -> None:
+    def open_all_gates(self) -> None:
         for gate in self.gates:
             gate.set()
 
 
-@story
-async def test_clients_take_turns_with_the_threads() -> None:
-    site = Hashing()
-    flood = [site.ask("many") for _ in range(50)]
-    await site.begun(CORES)
-    honest = site.ask("one")
+@async_test
+async def test_hashing_threads_are_shared_fairly_between_clients() -> None:
+    hasher = GatedPasswordHasher()
+    flood = [hasher.submit_job("many") for _ in range(50)]
+    await hasher.wait_until_started(CPU_COUNT)
+    normal_job = hasher.submit_job("one")
     # One at a time. Otherwise, many could finish while the honest one's thread waits for a core.
-    while not honest.done() and len(site.made) <= 3 * CORES:
-        begun = len(site.gates)
-        site.gates[begun - CORES].set()
-        await site.begun(begun + 1)
-    assert len(site.made) <= 3 * CORES
-    while not all(each.done() for each in flood):
-        site.open_all()
+    while not normal_job.done() and len(hasher.completed) <= 3 * CPU_COUNT:
+        started = len(hasher.gates)
+        hasher.gates[started - CPU_COUNT].set()
+        await hasher.wait_until_started(started + 1)
+    assert len(hasher.completed) <= 3 * CPU_COUNT
+    while not all(task.done() for task in flood):
+        hasher.open_all_gates()
         await asyncio.sleep(0)
-    assert site.crowded == [True, False]
-    site.passwords.close()
+    assert hasher.backpressure_events == [True, False]
+    hasher.passwords.close()
 
 
-@story
-async def test_a_client_has_no_more_threads_by_giving_up() -> None:
-    site = Hashing()
+@async_test
+async def test_canceling_jobs_does_not_gain_extra_threads() -> None:
+    hasher = GatedPasswordHasher()
     for _ in range(5):
-        given_up = [site.ask("many") for _ in range(CORES)]
-        await site.begun(CORES)
-        for each in given_up:
-            each.cancel()
+        canceled = [hasher.submit_job("many") for _ in range(CPU_COUNT)]
+        await hasher.wait_until_started(CPU_COUNT)
+        for task in canceled:
+            task.cancel()
         await asyncio.sleep(0)
-    assert len(site.gates) == CORES
-    site.open_all()
-    await asyncio.wait(given_up)
-    site.passwords.close()
+    assert len(hasher.gates) == CPU_COUNT
+    hasher.open_all_gates()
+    await asyncio.wait(canceled)
+    hasher.passwords.close()
 
 
-@story
-async def test_only_who_has_too_many_waiting_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "MAX_WAITING", 2)
-    site = Hashing()
-    flood = [site.ask("many") for _ in range(CORES + 3)]
-    await site.begun(CORES)
-    honest = site.ask("one")
+@async_test
+async def test_queue_limit_rejects_only_the_flooding_client(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(passwords_module, "MAX_QUEUED_PASSWORDS", 2)
+    hasher = GatedPasswordHasher()
+    flood = [hasher.submit_job("many") for _ in range(CPU_COUNT + 3)]
+    await hasher.wait_until_started(CPU_COUNT)
+    normal_job = hasher.submit_job("one")
     with pytest.raises(errors.RequestTooManyRequests):
         await flood.pop()
-    for number in range(CORES, CORES + 4):
-        site.open_all()
-        await site.begun(min(number + 1, CORES + 3))
-    site.open_all()
-    await asyncio.wait([*flood, honest])
-    assert sorted(site.made) == ["many"] * (CORES + 2) + ["one"]
-    site.passwords.close()
+    for number in range(CPU_COUNT, CPU_COUNT + 4):
+        hasher.open_all_gates()
+        await hasher.wait_until_started(min(number + 1, CPU_COUNT + 3))
+    hasher.open_all_gates()
+    await asyncio.wait([*flood, normal_job])
+    assert sorted(hasher.completed) == ["many"] * (CPU_COUNT + 2) + ["one"]
+    hasher.passwords.close()

@@ -10,87 +10,87 @@ import pytest
 from kvorum.common import errors
 from kvorum.common.h2.core import RpcError
 from kvorum.common.types import Principal
-from kvorum.member.auth.tokens import Tokens
-from kvorum.member.server import server as module
+from kvorum.member.auth.tokens import TokenProvider
+from kvorum.member.server import server as server_module
 from kvorum.member.server.errors import StartError
-from kvorum.member.server.users.tokenkinds import TokenKind
-from tests.harness.certificates import put
-from tests.harness.embedded import Client, config_of, status, story
+from kvorum.member.server.users.tokenkinds import TokenProviderConfig
+from tests.harness.certificates import write_atomically
+from tests.harness.embedded import MemberClient, async_test, make_member_config, to_grpc_status
 from tests.harness.rpc import PUT, RANGE
-from tests.harness.users import checking_users
+from tests.harness.users import run_member_with_auth
 
-FIRST, SECOND = (b"%d secret of at least thirty-two bytes" % number for number in (1, 2))
+OLD_KEY, NEW_KEY = (b"%d secret of at least thirty-two bytes" % number for number in (1, 2))
 
 
-class Kind(TokenKind):
+class FileKeyJwtProvider(TokenProviderConfig):
     """With keys in a file."""
 
-    def __init__(self, folder: Path, method: str = "HS256") -> None:
-        self.file = folder / "key"
+    def __init__(self, directory: Path, method: str = "HS256") -> None:
+        self.file = directory / "key"
         self.method = method
         options = f"jwt,sign-method={method},priv-key={self.file}"
-        super().__init__(config_of(folder, auth_token=options), lambda: 0.0)
+        super().__init__(make_member_config(directory, auth_token=options), lambda: 0.0)
 
 
-def test_keys_are_read_again_when_their_file_changes(tmp_path: Path) -> None:
-    put(str(tmp_path / "key"), FIRST)
-    kind = Kind(tmp_path)
-    tokens: Tokens = kind.tokens
-    old = tokens.sign("ann", 3, kind.clock())
-    kind.look()
-    assert tokens.find(old, 3, kind.clock()) == Principal("ann", 3)
-    put(str(kind.file), SECOND)
-    assert tokens.find(old, 3, kind.clock()) is not None  # nobody has looked
-    kind.look()
-    assert tokens.find(old, 3, kind.clock()) is None
-    new = tokens.sign("ann", 3, kind.clock())
-    assert tokens.find(new, 3, kind.clock()) == Principal("ann", 3)
+def test_keys_are_reloaded_when_file_changes(tmp_path: Path) -> None:
+    write_atomically(str(tmp_path / "key"), OLD_KEY)
+    provider = FileKeyJwtProvider(tmp_path)
+    tokens: TokenProvider = provider.tokens
+    old_token = tokens.sign("ann", 3, provider.clock())
+    provider.reload_keys_if_changed()
+    assert tokens.find_principal(old_token, 3, provider.clock()) == Principal("ann", 3)
+    write_atomically(str(provider.file), NEW_KEY)
+    assert tokens.find_principal(old_token, 3, provider.clock()) is not None  # nobody has looked
+    provider.reload_keys_if_changed()
+    assert tokens.find_principal(old_token, 3, provider.clock()) is None
+    new_token = tokens.sign("ann", 3, provider.clock())
+    assert tokens.find_principal(new_token, 3, provider.clock()) == Principal("ann", 3)
 
 
 @pytest.mark.parametrize("content", [None, b""])
-def test_the_former_keys_stay_while_the_new_ones_are_no_good(
-    tmp_path: Path, content: bytes | None
-) -> None:
-    put(str(tmp_path / "key"), FIRST)
-    kind = Kind(tmp_path)
-    token = kind.tokens.sign("ann", 3, kind.clock())
+def test_old_keys_are_kept_while_key_file_is_invalid(tmp_path: Path, content: bytes | None) -> None:
+    write_atomically(str(tmp_path / "key"), OLD_KEY)
+    provider = FileKeyJwtProvider(tmp_path)
+    token = provider.tokens.sign("ann", 3, provider.clock())
     if content is None:
-        kind.file.unlink()
+        provider.file.unlink()
     else:
-        put(str(kind.file), content)
+        write_atomically(str(provider.file), content)
     for _ in range(2):
-        kind.look()
-        assert kind.tokens.find(token, 3, kind.clock()) is not None
-    put(str(kind.file), SECOND)
-    kind.look()
-    assert kind.tokens.find(token, 3, kind.clock()) is None
+        provider.reload_keys_if_changed()
+        assert provider.tokens.find_principal(token, 3, provider.clock()) is not None
+    write_atomically(str(provider.file), NEW_KEY)
+    provider.reload_keys_if_changed()
+    assert provider.tokens.find_principal(token, 3, provider.clock()) is None
 
 
-def test_a_member_without_its_keys_does_not_start(tmp_path: Path) -> None:
+def test_missing_key_file_prevents_startup(tmp_path: Path) -> None:
     with pytest.raises(StartError, match=r"--auth-token: .*No such file"):
-        Kind(tmp_path)
+        FileKeyJwtProvider(tmp_path)
 
 
-@story
-async def test_a_member_takes_other_keys_up(
+@async_test
+async def test_running_member_picks_up_rotated_keys(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Who logged in before has to do it again, and nobody else notices."""
-    monkeypatch.setattr(module, "KEYS_INTERVAL", 0.01)
+    monkeypatch.setattr(server_module, "KEY_RELOAD_INTERVAL_SECONDS", 0.01)
     file = tmp_path / "key"
-    put(str(file), FIRST)
+    write_atomically(str(file), OLD_KEY)
     options = f"jwt,sign-method=HS256,priv-key={file}"
-    async with checking_users(tmp_path, auth_token=options) as site:
-        site.root = await site.client("root")  # users have changed since the first login
-        await site.root.call(PUT, key=b"k")
-        put(str(file), SECOND)
-        while await is_served(site.root):  # noqa: ASYNC110 - what was found is remembered a second
+    async with run_member_with_auth(tmp_path, auth_token=options) as env:
+        env.root = await env.login("root")  # users have changed since the first login
+        await env.root.call(PUT, key=b"k")
+        write_atomically(str(file), NEW_KEY)
+        while await can_read(env.root):  # noqa: ASYNC110 - what was found is remembered a second
             await asyncio.sleep(0.01)
-        assert await site.root.error(RANGE, key=b"k") == status(errors.InvalidAuthToken)
-        await (await site.client("one")).call(RANGE, key=b"k")
+        assert await env.root.expect_error(RANGE, key=b"k") == to_grpc_status(
+            errors.InvalidAuthToken
+        )
+        await (await env.login("one")).call(RANGE, key=b"k")
 
 
-async def is_served(client: Client) -> bool:
+async def can_read(client: MemberClient) -> bool:
     try:
         await client.call(RANGE, key=b"k")
     except RpcError:

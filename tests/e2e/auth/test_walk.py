@@ -21,30 +21,32 @@ from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import v3electionpb as electionpb
 from kvorum.common.pb import v3lockpb as lockpb
 from kvorum.member.api.http.service import HttpService
-from kvorum.member.api.methods import METHODS, Access, MethodKind
-from tests.harness.embedded import Client, read, story
+from kvorum.member.api.methods import METHODS, AccessLevel, StreamingKind
+from tests.harness.embedded import MemberClient, async_test, read_stream_message
 from tests.harness.rpc import LEASE_GRANT, PUT
-from tests.harness.users import Site, checking_users
+from tests.harness.users import AuthEnabledMember, run_member_with_auth
 
-SECRET: Final = b"secret"
-LEASE: Final = 0x5EC2E7
-_ALL: Final = {"key": b"\0", "range_end": b"\0"}
-_READ: Final = pb.RequestOp(request_range=pb.RangeRequest(key=SECRET))
-_LEADER: Final = electionpb.LeaderKey(name=SECRET, key=SECRET, rev=3, lease=LEASE)
-_NESTED: Final = pb.RequestOp(request_txn=pb.TxnRequest(failure=[_READ]))
+SECRET_KEY: Final = b"secret"
+LEASE_ID: Final = 0x5EC2E7
+_ALL_KEYS: Final = {"key": b"\0", "range_end": b"\0"}
+_READ_OP: Final = pb.RequestOp(request_range=pb.RangeRequest(key=SECRET_KEY))
+_LEADER_KEY: Final = electionpb.LeaderKey(name=SECRET_KEY, key=SECRET_KEY, rev=3, lease=LEASE_ID)
+_NESTED_READ_OP: Final = pb.RequestOp(request_txn=pb.TxnRequest(failure=[_READ_OP]))
 
-REQUESTS: Final[dict[str, Any]] = {
-    "KV/Range": pb.RangeRequest(**_ALL, serializable=True),
-    "KV/RangeStream": pb.RangeRequest(**_ALL),
-    "KV/Put": pb.PutRequest(key=SECRET, prev_kv=True),
-    "KV/DeleteRange": pb.DeleteRangeRequest(**_ALL),
-    "KV/Txn": pb.TxnRequest(success=[_NESTED]),
+FORBIDDEN_REQUESTS: Final[dict[str, Any]] = {
+    "KV/Range": pb.RangeRequest(**_ALL_KEYS, serializable=True),
+    "KV/RangeStream": pb.RangeRequest(**_ALL_KEYS),
+    "KV/Put": pb.PutRequest(key=SECRET_KEY, prev_kv=True),
+    "KV/DeleteRange": pb.DeleteRangeRequest(**_ALL_KEYS),
+    "KV/Txn": pb.TxnRequest(success=[_NESTED_READ_OP]),
     "KV/Compact": pb.CompactionRequest(revision=2),
-    "Watch/Watch": pb.WatchRequest(create_request=pb.WatchCreateRequest(**_ALL, start_revision=1)),
+    "Watch/Watch": pb.WatchRequest(
+        create_request=pb.WatchCreateRequest(**_ALL_KEYS, start_revision=1)
+    ),
     "Lease/LeaseGrant": None,  # any user may
-    "Lease/LeaseRevoke": pb.LeaseRevokeRequest(ID=LEASE),
-    "Lease/LeaseKeepAlive": pb.LeaseKeepAliveRequest(ID=LEASE),
-    "Lease/LeaseTimeToLive": pb.LeaseTimeToLiveRequest(ID=LEASE, keys=True),
+    "Lease/LeaseRevoke": pb.LeaseRevokeRequest(ID=LEASE_ID),
+    "Lease/LeaseKeepAlive": pb.LeaseKeepAliveRequest(ID=LEASE_ID),
+    "Lease/LeaseTimeToLive": pb.LeaseTimeToLiveRequest(ID=LEASE_ID, keys=True),
     "Lease/LeaseLeases": pb.LeaseLeasesRequest(),
     "Cluster/MemberAdd": pb.MemberAddRequest(peerURLs=["http://127.0.0.1:1"], isLearner=True),
     "Cluster/MemberRemove": pb.MemberRemoveRequest(ID=1),
@@ -75,25 +77,25 @@ REQUESTS: Final[dict[str, Any]] = {
     "Auth/RoleList": pb.AuthRoleListRequest(),
     "Auth/RoleDelete": pb.AuthRoleDeleteRequest(role="one"),
     "Auth/RoleGrantPermission": pb.AuthRoleGrantPermissionRequest(
-        name="one", perm=authpb.Permission(key=SECRET)
+        name="one", perm=authpb.Permission(key=SECRET_KEY)
     ),
     "Auth/RoleRevokePermission": pb.AuthRoleRevokePermissionRequest(role="one", key=b"k"),
-    "Lock/Lock": lockpb.LockRequest(name=SECRET, lease=LEASE),
-    "Lock/Unlock": lockpb.UnlockRequest(key=SECRET),
-    "Election/Campaign": electionpb.CampaignRequest(name=SECRET, lease=LEASE),
-    "Election/Proclaim": electionpb.ProclaimRequest(leader=_LEADER),
-    "Election/Leader": electionpb.LeaderRequest(name=SECRET),
-    "Election/Observe": electionpb.LeaderRequest(name=SECRET),
-    "Election/Resign": electionpb.ResignRequest(leader=_LEADER),
+    "Lock/Lock": lockpb.LockRequest(name=SECRET_KEY, lease=LEASE_ID),
+    "Lock/Unlock": lockpb.UnlockRequest(key=SECRET_KEY),
+    "Election/Campaign": electionpb.CampaignRequest(name=SECRET_KEY, lease=LEASE_ID),
+    "Election/Proclaim": electionpb.ProclaimRequest(leader=_LEADER_KEY),
+    "Election/Leader": electionpb.LeaderRequest(name=SECRET_KEY),
+    "Election/Observe": electionpb.LeaderRequest(name=SECRET_KEY),
+    "Election/Resign": electionpb.ResignRequest(leader=_LEADER_KEY),
     "Insight/Members": None,
     "Insight/Diagnose": None,
     "Insight/Events": None,
     "Insight/Tree": insightpb.TreeRequest(),
-    "Insight/Versions": insightpb.VersionsRequest(key=SECRET),
+    "Insight/Versions": insightpb.VersionsRequest(key=SECRET_KEY),
     "Insight/Writers": insightpb.WritersRequest(revisions=[2]),
     "Insight/Held": insightpb.HeldRequest(),
     "Insight/Backups": insightpb.BackupsRequest(),
-    "Insight/Rights": insightpb.RightsRequest(prefix=SECRET),
+    "Insight/Rights": insightpb.RightsRequest(prefix=SECRET_KEY),
     "Insight/Traffic": insightpb.TrafficRequest(),
     "Insight/Space": insightpb.SpaceRequest(),
     "Insight/Visit": insightpb.VisitRequest(name="root", password="wrong"),
@@ -102,9 +104,9 @@ REQUESTS: Final[dict[str, Any]] = {
     "Health/Watch": None,
 }
 """What each method must not do for just anybody, by the end of its path; None for those whose
-answers any user may have. Those are in `HARMLESS`."""
+answers any user may have. Those are in `UNPRIVILEGED_REQUESTS`."""
 
-HARMLESS: Final[dict[str, Any]] = {
+UNPRIVILEGED_REQUESTS: Final[dict[str, Any]] = {
     "Lease/LeaseGrant": pb.LeaseGrantRequest(TTL=60),
     "Cluster/MemberList": pb.MemberListRequest(),
     "Maintenance/Status": pb.StatusRequest(),
@@ -116,46 +118,48 @@ HARMLESS: Final[dict[str, Any]] = {
     "Health/List": healthpb.HealthListRequest(),
     "Health/Watch": healthpb.HealthCheckRequest(),
 }
-FOR_ANYBODY: Final = {"Auth/AuthStatus", "Health/Check", "Health/List", "Health/Watch"}
+PUBLIC_METHODS: Final = {"Auth/AuthStatus", "Health/Check", "Health/List", "Health/Watch"}
 
-LOGINS: Final = {"Auth/Authenticate", "Insight/Visit"}
+LOGIN_METHODS: Final = {"Auth/Authenticate", "Insight/Visit"}
 
-REFUSALS: Final = {Code.INVALID_ARGUMENT, Code.UNAUTHENTICATED, Code.PERMISSION_DENIED}
-TEXTS: Final = {
+AUTH_ERROR_CODES: Final = {Code.INVALID_ARGUMENT, Code.UNAUTHENTICATED, Code.PERMISSION_DENIED}
+AUTH_ERROR_MESSAGES: Final = {
     error.message for error in (errors.UserEmpty, errors.InvalidAuthToken, errors.PermissionDenied)
 }
 """What Lock and Election say with the code UNKNOWN, as in etcd."""
 
 
-def short(path: str) -> str:
+def short_method_name(path: str) -> str:
     return path.rpartition(".")[2]
 
 
-def test_the_walk_knows_every_method() -> None:
-    assert {short(path) for path in METHODS} == REQUESTS.keys()
-    assert {name for name, request in REQUESTS.items() if request is None} == HARMLESS.keys()
+def test_request_table_covers_every_method() -> None:
+    assert {short_method_name(path) for path in METHODS} == FORBIDDEN_REQUESTS.keys()
+    assert {
+        name for name, request in FORBIDDEN_REQUESTS.items() if request is None
+    } == UNPRIVILEGED_REQUESTS.keys()
 
 
-async def ask(client: Client, path: str, request: Any) -> Any:
+async def call_method(client: MemberClient, path: str, request: Any) -> Any:
     """The parsed answer, or RpcError. A watch that is refused counts as that, too."""
     rpc = METHODS[path]
     message = request.SerializeToString()
-    if rpc.kind is MethodKind.UNARY:
+    if rpc.kind is StreamingKind.UNARY:
         return rpc.response.FromString(await client.unary(path, message, timeout=20))
-    stream = await client.stream(path)
+    stream = await client.open_stream(path)
     await stream.send(message)
-    answer = await read(stream, rpc.response)
+    response = await read_stream_message(stream, rpc.response)
     stream.cancel()
-    if answer is None:  # an observer that may not read hears nothing
+    if response is None:  # an observer that may not read hears nothing
         raise RpcError(Code.PERMISSION_DENIED, "ended")
-    if isinstance(answer, pb.WatchResponse) and answer.canceled:
-        raise RpcError(Code.PERMISSION_DENIED, answer.cancel_reason)
-    return answer
+    if isinstance(response, pb.WatchResponse) and response.canceled:
+        raise RpcError(Code.PERMISSION_DENIED, response.cancel_reason)
+    return response
 
 
-def image(site: Site) -> object:
+def capture_server_state(env: AuthEnabledMember) -> object:
     """What must stay as it is."""
-    state = site.member.server.state
+    state = env.member.server.state
     buckets = ("key", "lease", "alarm", "auth", "authUsers", "authRoles", "members", "cluster")
     return {
         "store": (state.store.rev, state.store.compact_rev),
@@ -163,85 +167,96 @@ def image(site: Site) -> object:
     }
 
 
-async def prepared(site: Site) -> None:
-    await site.root.call(LEASE_GRANT, ID=LEASE, TTL=1000)
+async def write_secret_key(env: AuthEnabledMember) -> None:
+    await env.root.call(LEASE_GRANT, ID=LEASE_ID, TTL=1000)
     for number in range(3):
-        await site.root.call(PUT, key=SECRET, value=b"%d" % number, lease=LEASE)
+        await env.root.call(PUT, key=SECRET_KEY, value=b"%d" % number, lease=LEASE_ID)
 
 
-@pytest.mark.parametrize("who", ["nobody", "garbage", "roleless", "one"])
-@story
-async def test_no_method_serves_whom_it_should_not(tmp_path: Path, who: str) -> None:
-    async with checking_users(tmp_path) as site:
-        await prepared(site)
-        unknown = who in ("nobody", "garbage")
-        client = site.nobody if who == "nobody" else site.with_token("AbcdefghijklmnoP.5")
-        if not unknown:
-            client = await site.client(who)
-        before, applied = image(site), site.member.server.consensus.applier.index
+@pytest.mark.parametrize("caller", ["nobody", "garbage", "roleless", "one"])
+@async_test
+async def test_every_method_rejects_unauthorized_callers(tmp_path: Path, caller: str) -> None:
+    async with run_member_with_auth(tmp_path) as env:
+        await write_secret_key(env)
+        is_anonymous = caller in ("nobody", "garbage")
+        client = (
+            env.anonymous if caller == "nobody" else env.client_with_token("AbcdefghijklmnoP.5")
+        )
+        if not is_anonymous:
+            client = await env.login(caller)
+        before, applied = capture_server_state(env), env.member.server.consensus.applier.index
         for path, rpc in METHODS.items():
-            name = short(path)
-            request = REQUESTS[name] or HARMLESS[name]
-            if name in HARMLESS and (not unknown or name in FOR_ANYBODY):
+            name = short_method_name(path)
+            request = FORBIDDEN_REQUESTS[name] or UNPRIVILEGED_REQUESTS[name]
+            if name in UNPRIVILEGED_REQUESTS and (not is_anonymous or name in PUBLIC_METHODS):
                 continue
-            assert rpc.access is not Access.ANYBODY or name in LOGINS, name
+            assert rpc.access is not AccessLevel.PUBLIC or name in LOGIN_METHODS, name
             with pytest.raises(RpcError) as caught:
-                await ask(client, path, request)
-            by_text = name.startswith(("Lock/", "Election/")) and caught.value.message in TEXTS
-            needless = name == "Insight/Visit" and caught.value.code == Code.FAILED_PRECONDITION
-            assert caught.value.code in REFUSALS or by_text or needless, (name, caught.value)
-            assert SECRET.decode() not in caught.value.message, name
-        assert image(site) == before
-        if unknown:  # not even the log has heard of it
-            assert site.member.server.consensus.applier.index == applied
+                await call_method(client, path, request)
+            has_auth_message = (
+                name.startswith(("Lock/", "Election/"))
+                and caught.value.message in AUTH_ERROR_MESSAGES
+            )
+            precondition_failed = (
+                name == "Insight/Visit" and caught.value.code == Code.FAILED_PRECONDITION
+            )
+            assert (
+                caught.value.code in AUTH_ERROR_CODES or has_auth_message or precondition_failed
+            ), (name, caught.value)
+            assert SECRET_KEY.decode() not in caught.value.message, name
+        assert capture_server_state(env) == before
+        if is_anonymous:  # not even the log has heard of it
+            assert env.member.server.consensus.applier.index == applied
 
 
-@story
-async def test_what_any_user_may_have(tmp_path: Path) -> None:
-    async with checking_users(tmp_path) as site:
-        await prepared(site)
-        client = await site.client("roleless")
+@async_test
+async def test_unprivileged_methods_do_not_leak_keys(tmp_path: Path) -> None:
+    async with run_member_with_auth(tmp_path) as env:
+        await write_secret_key(env)
+        client = await env.login("roleless")
         for path in METHODS:
-            if short(path) in HARMLESS:
-                answer = await ask(client, path, HARMLESS[short(path)])
-                assert SECRET not in answer.SerializeToString(), path
+            if short_method_name(path) in UNPRIVILEGED_REQUESTS:
+                response = await call_method(
+                    client, path, UNPRIVILEGED_REQUESTS[short_method_name(path)]
+                )
+                assert SECRET_KEY not in response.SerializeToString(), path
 
 
-@story
-async def test_no_http_path_tells_anything(tmp_path: Path) -> None:
+@async_test
+async def test_http_paths_do_not_leak_data(tmp_path: Path) -> None:
     """The paths of the client port need no token, as in etcd; they have nothing to hide."""
-    async with checking_users(tmp_path) as site:
-        await prepared(site)
-        server = site.member.server
-        service = HttpService(server, site.member.telemetry)
-        before, applied = image(site), server.consensus.applier.index
+    async with run_member_with_auth(tmp_path) as env:
+        await write_secret_key(env)
+        server = env.member.server
+        service = HttpService(server, env.member.telemetry)
+        before, applied = capture_server_state(env), server.consensus.applier.index
         assert len(service._routes) > 10
         for path in service._routes:
             if "/pprof/" in path or path == "/debug/pprof":
                 continue  # only with a flag; it takes seconds
             for method in ("GET", "POST"):
-                answer = service.handle(http_request(method, path))
-                response = answer if isinstance(answer, HttpResponse) else await answer
+                result = service.handle(make_http_request(method, path))
+                response = result if isinstance(result, HttpResponse) else await result
                 body = response.body if isinstance(response.body, bytes) else b""
-                for word in (SECRET, b"roleless", b'prefix"', str(LEASE).encode()):
-                    assert word not in body, (path, word)
-        assert image(site) == before
+                for secret in (SECRET_KEY, b"roleless", b'prefix"', str(LEASE_ID).encode()):
+                    assert secret not in body, (path, secret)
+        assert capture_server_state(env) == before
         assert server.consensus.applier.index == applied
 
 
-def http_request(method: str, path: str) -> HttpRequest:
+def make_http_request(method: str, path: str) -> HttpRequest:
     return HttpRequest(method, path, "", headers=[("host", "127.0.0.1")], body=b"", version="1.1")
 
 
-@story
-async def test_strangers_do_not_crowd_out_users(tmp_path: Path) -> None:
+@async_test
+async def test_anonymous_flood_does_not_starve_users(tmp_path: Path) -> None:
     """A thousand requests of nobody's at once leave nothing, and root is served meanwhile."""
-    async with checking_users(tmp_path) as site:
-        applied = site.member.server.consensus.applier.index
+    async with run_member_with_auth(tmp_path) as env:
+        applied = env.member.server.consensus.applier.index
         put = pb.PutRequest(key=b"k", value=b"v" * 10_000).SerializeToString()
         path = "/etcdserverpb.KV/Put"
-        strangers = [site.nobody.raw_error(path, put) for _ in range(1_000)]
-        answers = asyncio.gather(*strangers)
-        assert (await site.root.call(PUT, key=b"k")).header.revision == 2
-        assert set(await answers) == {(Code.INVALID_ARGUMENT, "etcdserver: user name is empty")}
-        assert site.member.server.consensus.applier.index == applied + 1
+        anonymous_puts = [env.anonymous.expect_raw_error(path, put) for _ in range(1_000)]
+        responses = asyncio.gather(*anonymous_puts)
+        assert (await env.root.call(PUT, key=b"k")).header.revision == 2
+        assert set(await responses) == {(Code.INVALID_ARGUMENT, "etcdserver: user name is empty")}
+        assert env.member.server.consensus.applier.index == applied + 1

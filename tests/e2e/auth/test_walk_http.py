@@ -11,16 +11,24 @@ import pytest
 from google.protobuf.json_format import MessageToJson
 
 from kvorum.member.api.methods import METHODS
-from kvorum.member.peer.service import PeerService
-from tests.e2e.auth.test_walk import FOR_ANYBODY, HARMLESS, REQUESTS, SECRET, image, prepared, short
-from tests.harness.embedded import story
-from tests.harness.users import Site, checking_users
+from kvorum.member.peer.service import PeerHttpHandler
+from tests.e2e.auth.test_walk import (
+    FORBIDDEN_REQUESTS,
+    PUBLIC_METHODS,
+    SECRET_KEY,
+    UNPRIVILEGED_REQUESTS,
+    capture_server_state,
+    short_method_name,
+    write_secret_key,
+)
+from tests.harness.embedded import async_test
+from tests.harness.users import AuthEnabledMember, run_member_with_auth
 
-TELLING: Final = (SECRET, b"roleless", b'prefix"')
+SENSITIVE_NAMES: Final = (SECRET_KEY, b"roleless", b'prefix"')
 """What no answer may have: names of keys, users and roles."""
 
 
-def send(port: int, path: str, body: str, token: str) -> tuple[int, bytes]:
+def send_post(port: int, path: str, body: str, token: str) -> tuple[int, bytes]:
     """The status, and what comes first of the answer."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=20)
     try:
@@ -32,62 +40,66 @@ def send(port: int, path: str, body: str, token: str) -> tuple[int, bytes]:
         connection.close()
 
 
-async def token_for(site: Site, who: str) -> str:
-    if who in ("nobody", "garbage"):
-        return "" if who == "nobody" else "AbcdefghijklmnoP.5"
-    return await site.token(who)
+async def get_caller_token(env: AuthEnabledMember, caller: str) -> str:
+    if caller in ("nobody", "garbage"):
+        return "" if caller == "nobody" else "AbcdefghijklmnoP.5"
+    return await env.get_token(caller)
 
 
-@pytest.mark.parametrize("who", ["nobody", "garbage", "roleless", "one"])
+@pytest.mark.parametrize("caller", ["nobody", "garbage", "roleless", "one"])
 @pytest.mark.slow
-@story
-async def test_the_gateway_serves_nobody_whom_grpc_does_not(tmp_path: Path, who: str) -> None:
-    async with checking_users(tmp_path) as site:
-        await prepared(site)
-        port = site.member.config.listen_client_urls[0].port
-        token = await token_for(site, who)
-        before, seen = image(site), 0
+@async_test
+async def test_gateway_rejects_same_callers_as_grpc(tmp_path: Path, caller: str) -> None:
+    async with run_member_with_auth(tmp_path) as env:
+        await write_secret_key(env)
+        port = env.member.config.listen_client_urls[0].port
+        token = await get_caller_token(env, caller)
+        before, checked = capture_server_state(env), 0
         for path, rpc in METHODS.items():
-            name = short(path)
-            if name in HARMLESS and (who in ("roleless", "one") or name in FOR_ANYBODY):
+            name = short_method_name(path)
+            if name in UNPRIVILEGED_REQUESTS and (
+                caller in ("roleless", "one") or name in PUBLIC_METHODS
+            ):
                 continue
-            body = MessageToJson(REQUESTS[name] or HARMLESS[name], indent=None)
-            for place in rpc.gateway:
-                status, answer = await asyncio.to_thread(send, port, place, body, token)
-                refused = status != 200 or not answer or b'"canceled":true' in answer
-                assert refused, (place, status, answer)
-                assert not any(word in answer for word in TELLING), place
-                seen += 1
-        assert seen > 40
-        assert image(site) == before
+            body = MessageToJson(
+                FORBIDDEN_REQUESTS[name] or UNPRIVILEGED_REQUESTS[name], indent=None
+            )
+            for url_path in rpc.gateway_paths:
+                status, response = await asyncio.to_thread(send_post, port, url_path, body, token)
+                is_rejected = status != 200 or not response or b'"canceled":true' in response
+                assert is_rejected, (url_path, status, response)
+                assert not any(secret in response for secret in SENSITIVE_NAMES), url_path
+                checked += 1
+        assert checked > 40
+        assert capture_server_state(env) == before
 
 
-def peer_service(site: Site) -> PeerService:
-    (listener,) = site.member._peers.servers
-    handler: Any = listener._responder._handler
+def get_peer_service(env: AuthEnabledMember) -> PeerHttpHandler:
+    (listener,) = env.member._peer_listeners.servers
+    handler: Any = listener._dispatcher._handler
     service = handler.__self__
-    assert isinstance(service, PeerService)
+    assert isinstance(service, PeerHttpHandler)
     return service
 
 
-def peer_paths(site: Site) -> list[str]:
-    service = peer_service(site)
+def list_peer_paths(env: AuthEnabledMember) -> list[str]:
+    service = get_peer_service(env)
     return [f"{path}1" if path.endswith("/") else path for path in service._routes]
 
 
-@pytest.mark.parametrize("who", ["nobody", "garbage", "one"])
-@story
-async def test_no_peer_path_tells_or_changes_anything(tmp_path: Path, who: str) -> None:
+@pytest.mark.parametrize("caller", ["nobody", "garbage", "one"])
+@async_test
+async def test_peer_paths_do_not_leak_or_change_data(tmp_path: Path, caller: str) -> None:
     """Unless one speaks as members do. Who must not is kept out by certificates, as in etcd."""
-    async with checking_users(tmp_path) as site:
-        await prepared(site)
-        port = site.member.config.listen_peer_urls[0].port
-        token = await token_for(site, who)
-        paths = peer_paths(site)
+    async with run_member_with_auth(tmp_path) as env:
+        await write_secret_key(env)
+        port = env.member.config.listen_peer_urls[0].port
+        token = await get_caller_token(env, caller)
+        paths = list_peer_paths(env)
         assert len(paths) > 10
-        before = image(site)
+        before = capture_server_state(env)
         for path in paths:
             for body in ("", "junk" * 100):
-                _, answer = await asyncio.to_thread(send, port, path, body, token)
-                assert not any(word in answer for word in TELLING), path
-        assert image(site) == before
+                _, response = await asyncio.to_thread(send_post, port, path, body, token)
+                assert not any(secret in response for secret in SENSITIVE_NAMES), path
+        assert capture_server_state(env) == before

@@ -21,169 +21,211 @@ import pytest
 
 from kvorum.client import Client
 from kvorum.common.pb import insightpb, mvccpb
-from kvorum.sidecar.backup.names import Backup, BackupKind, shown
+from kvorum.sidecar.backup.names import BackupKind, BackupObject, format_time
 from kvorum.testing import Cluster, Factory, Member
-from tests.e2e.backup.witness import Pairs, Witness, perhaps, there
-from tests.harness.binaries import Binaries
-from tests.harness.cached import environment
-from tests.harness.member import QUICK, MemberFactory
-from tests.harness.member import Member as Server
-from tests.harness.need import need
+from tests.e2e.backup.witness import (
+    HistoryOracle,
+    KeyspaceState,
+    find_certainly_existing,
+    find_possibly_existing,
+)
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.cached import ensure_virtualenv
+from tests.harness.member import FAST_ELECTION_FLAGS, MemberFactory
+from tests.harness.member import MemberProcess as Server
+from tests.harness.need import require_prerequisite
 from tests.harness.ports import free_port
 from tests.harness.project import ROOT
-from tests.harness.rough_way import RoughWay
-from tests.harness.seeds import session_seed
+from tests.harness.rough_way import FlakyProxy
+from tests.harness.seeds import get_session_seed
 from tests.harness.wait import wait_for
-from tests.integration.sidecar.backup.kept import Kept
+from tests.integration.sidecar.backup.kept import ArchiveFixture
 
-MOMENTS: Final = 20
-KEY, SECRET = "somebody", "a-secret-of-this-test"
-CTL, UTL = (Path(sys.executable).parent / name for name in ("kvorumctl", "kvorumutl"))
+SAMPLED_REVISION_COUNT: Final = 20
+S3_ACCESS_KEY, S3_SECRET_KEY = "somebody", "a-secret-of-this-test"
+KVORUMCTL, KVORUMUTL = (Path(sys.executable).parent / name for name in ("kvorumctl", "kvorumutl"))
 
 
-def listens(port: int) -> bool:
+def is_port_listening(port: int) -> bool:
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-class Store(NamedTuple):
+class S3Bucket(NamedTuple):
     """An S3 server with a bucket."""
 
-    way: RoughWay
+    proxy: FlakyProxy
     url: str
 
 
 @pytest.fixture
-def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
-    programs, why = environment(ROOT / "tests/interop/requirements/s3.txt")
-    need(programs is not None, why)
-    assert programs is not None
+def s3_bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Bucket]:
+    bin_dir, reason = ensure_virtualenv(ROOT / "tests/interop/requirements/s3.txt")
+    require_prerequisite(bin_dir is not None, reason)
+    assert bin_dir is not None
     port = free_port()
     (tmp_path / "store" / "bucket").mkdir(parents=True)
-    command = [programs / "nanio", "serve", "--data-dir", tmp_path / "store", "--port", str(port)]
-    keys = {"NANIO_ACCESS_KEY": KEY, "NANIO_SECRET_KEY": SECRET}
-    with RoughWay(port, session_seed()) as way, running((*command, "--host=127.0.0.1"), **keys):
+    command = [bin_dir / "nanio", "serve", "--data-dir", tmp_path / "store", "--port", str(port)]
+    credentials = {"NANIO_ACCESS_KEY": S3_ACCESS_KEY, "NANIO_SECRET_KEY": S3_SECRET_KEY}
+    with (
+        FlakyProxy(port, get_session_seed()) as proxy,
+        run_in_background((*command, "--host=127.0.0.1"), **credentials),
+    ):
         for name, value in {
-            "AWS_ACCESS_KEY_ID": KEY,
-            "AWS_SECRET_ACCESS_KEY": SECRET,
-            "AWS_ENDPOINT_URL": f"http://127.0.0.1:{way.port}",
+            "AWS_ACCESS_KEY_ID": S3_ACCESS_KEY,
+            "AWS_SECRET_ACCESS_KEY": S3_SECRET_KEY,
+            "AWS_ENDPOINT_URL": f"http://127.0.0.1:{proxy.port}",
             "AWS_ALLOW_HTTP": "true",
             "AWS_REGION": "us-east-1",
         }.items():
             monkeypatch.setenv(name, value)
-        wait_for(lambda: listens(port), "the store")
-        yield Store(way, "s3://bucket/prod")
+        wait_for(lambda: is_port_listening(port), "the store")
+        yield S3Bucket(proxy, "s3://bucket/prod")
 
 
-def reports(cluster: Cluster) -> list[insightpb.BackupReport]:
+def fetch_backup_reports(cluster: Cluster) -> list[insightpb.BackupReport]:
     """What the members say of the backups, those that answer."""
     for member in cluster.members:
         with grpc.insecure_channel(member.endpoint) as channel:
-            ask = channel.unary_unary("/insightpb.Insight/Backups")
+            call = channel.unary_unary("/insightpb.Insight/Backups")
             try:
-                answer = ask(insightpb.BackupsRequest().SerializeToString(), timeout=10)
+                response = call(insightpb.BackupsRequest().SerializeToString(), timeout=10)
             except grpc.RpcError:
                 continue
-            return list(insightpb.BackupsResponse.FromString(answer).reports)
+            return list(insightpb.BackupsResponse.FromString(response).reports)
     return []
 
 
-def taker(cluster: Cluster) -> Member:
+def find_member_taking_backups(cluster: Cluster) -> Member:
     """Whose turn it is."""
-    names = [report.name for report in reports(cluster) if report.taking]
-    return next((one for one in cluster.members if one.name in names), cluster.members[0])
+    names = [report.name for report in fetch_backup_reports(cluster) if report.taking]
+    return next((member for member in cluster.members if member.name in names), cluster.members[0])
 
 
-def until_saved(cluster: Cluster) -> None:
+def wait_until_backed_up(cluster: Cluster) -> None:
     """Wait until all that was written so far is in the archive, a full backup among it."""
-    now = time.time() * 1000
+    now_ms = time.time() * 1000
     wait_for(
-        lambda: any(one.newest > now and one.HasField("full") for one in reports(cluster)),
+        lambda: any(
+            report.newest > now_ms and report.HasField("full")
+            for report in fetch_backup_reports(cluster)
+        ),
         "the end in the archive",
         timeout=180,
     )
 
 
 @pytest.mark.timeout(100_000)
-def test_any_moment_after_all_kinds_of_trouble(
-    store: Store,
+def test_point_in_time_restore_after_member_and_s3_faults(
+    s3_bucket: S3Bucket,
     tmp_path: Path,
     pytestconfig: pytest.Config,
-    new_reference: Binaries,
+    etcd37: EtcdBinaries,
     members: MemberFactory,
 ) -> None:
     seconds = (pytestconfig.getoption("chaos_seconds") or 48) / 8
-    pause = threading.Event().wait
-    way, kept = store.way, Kept(tmp_path, store.url)
-    with Factory() as factory, factory.cluster(3, backup_to=store.url, backup_full=15.0) as cluster:
-        until_saved(cluster)
-        witness = Witness(cluster.endpoints, seconds / 4)
-        pause(seconds)
-        way.delay = 0.5
-        pause(seconds)
-        victim = taker(cluster)
+    sleep = threading.Event().wait
+    proxy, archive = s3_bucket.proxy, ArchiveFixture(tmp_path, s3_bucket.url)
+    with (
+        Factory() as factory,
+        factory.cluster(3, backup_to=s3_bucket.url, backup_full=15.0) as cluster,
+    ):
+        wait_until_backed_up(cluster)
+        oracle = HistoryOracle(cluster.endpoints, seconds / 4)
+        sleep(seconds)
+        proxy.delay = 0.5
+        sleep(seconds)
+        victim = find_member_taking_backups(cluster)
         victim.kill()
-        pause(seconds)
-        way.is_down = True
+        sleep(seconds)
+        proxy.is_down = True
         victim.restart()
-        pause(seconds)
-        way.smooth()
-        way.cut = 0.2
-        pause(seconds)
+        sleep(seconds)
+        proxy.clear_faults()
+        proxy.disconnect_rate = 0.2
+        sleep(seconds)
         cluster.leader().kill()
-        pause(seconds)
-        way.smooth()
+        sleep(seconds)
+        proxy.clear_faults()
         for member in cluster.members:
             member.restart()
-        pause(2 * seconds)
-        saved = max(backup.last for backup in asyncio.run(kept.listed()))
-        print(f"revision {witness.last}; what is not saved is {witness.age(saved):.1f} s old")
-        witness.end()
-        until_saved(cluster)
-    asyncio.run(compare(kept, witness))
+        sleep(2 * seconds)
+        saved_revision = max(backup.last for backup in asyncio.run(archive.list_backups()))
+        print(
+            f"revision {oracle.last_revision}; what is not saved is {oracle.get_lag_seconds(saved_revision):.1f} s old"
+        )
+        oracle.stop()
+        wait_until_backed_up(cluster)
+    asyncio.run(assert_archive_matches_oracle(archive, oracle))
     # The same with the tools, for a real etcd.
-    etcd = members(new_reference.etcd, folder=tmp_path / "again")
-    restore(etcd, store.url, f"--at={shown(time.time())}")
+    etcd = members(etcd37.etcd, directory=tmp_path / "again")
+    restore_and_start_etcd(etcd, s3_bucket.url, f"--at={format_time(time.time())}")
     with Client(etcd.endpoint) as client:
-        assert pairs(client) == witness.states({witness.last})[witness.last]
-        ends, roles = (witness.last, witness.last), set(client.auth.roles())
-        assert there(witness.roles, *ends) <= roles <= perhaps(witness.roles, *ends)
+        assert (
+            read_all_key_values(client)
+            == oracle.get_states_at({oracle.last_revision})[oracle.last_revision]
+        )
+        span, roles = (oracle.last_revision, oracle.last_revision), set(client.auth.roles())
+        assert (
+            find_certainly_existing(oracle.roles, *span)
+            <= roles
+            <= find_possibly_existing(oracle.roles, *span)
+        )
 
 
-async def compare(kept: Kept, witness: Witness) -> None:
+async def assert_archive_matches_oracle(archive: ArchiveFixture, oracle: HistoryOracle) -> None:
     """Moments drawn by lot are what a client has seen."""
-    backups = await kept.listed()
+    backups = await archive.list_backups()
     first = min(backup.last for backup in backups if backup.kind is BackupKind.FULL)
-    later = sorted({revision for revision, *_ in witness.changes if revision >= first})
+    revisions = sorted({revision for revision, *_ in oracle.changes if revision >= first})
     assert len({backup.timeline for backup in backups}) == 1, "there was a gap"
-    chosen = random.sample(later, min(MOMENTS, len(later)))
-    for revision, state in witness.states(set(chosen)).items():
-        found, records, leases, roles = await kept.found(str(revision))
-        pairs = {key: mvccpb.KeyValue.FromString(one) for key, one in records.items()}
-        assert found == revision
-        assert {key: (one.value, one.lease) for key, one in pairs.items()} == state
-        span = witness.around(revision)
+    chosen = random.sample(revisions, min(SAMPLED_REVISION_COUNT, len(revisions)))
+    for revision, state in oracle.get_states_at(set(chosen)).items():
+        restored_revision, records, leases, roles = await archive.restore(str(revision))
+        pairs = {key: mvccpb.KeyValue.FromString(record) for key, record in records.items()}
+        assert restored_revision == revision
+        assert {key: (kv.value, kv.lease) for key, kv in pairs.items()} == state
+        span = oracle.get_revision_window(revision)
         ids, names = {int.from_bytes(id, "big") for id in leases}, {role.decode() for role in roles}
-        assert there(witness.leases, revision, revision) <= ids <= perhaps(witness.leases, *span)
-        assert there(witness.roles, *span) <= names <= perhaps(witness.roles, *span)
+        assert (
+            find_certainly_existing(oracle.leases, revision, revision)
+            <= ids
+            <= find_possibly_existing(oracle.leases, *span)
+        )
+        assert (
+            find_certainly_existing(oracle.roles, *span)
+            <= names
+            <= find_possibly_existing(oracle.roles, *span)
+        )
 
 
-def pairs(client: Client) -> Pairs:
-    return {one.key.encode(): (bytes(one.value), one.lease) for one in client.range(prefix="")}
+def read_all_key_values(client: Client) -> KeyspaceState:
+    return {
+        entry.key.encode(): (bytes(entry.value), entry.lease) for entry in client.range(prefix="")
+    }
 
 
-def restore(etcd: Server, url: str, *flags: str) -> None:
+def restore_and_start_etcd(etcd: Server, url: str, *flags: str) -> None:
     """Make an archive's content that of a real etcd, and start it."""
     peer = f"http://127.0.0.1:{etcd.peer_port}"
-    place = (f"--name={etcd.name}", f"--initial-cluster={etcd.name}={peer}")
-    where = (f"--initial-advertise-peer-urls={peer}", f"--data-dir={etcd.data_dir}")
-    command = (UTL, "restore", url, "--yes", "--to-etcd", *place, *where, *flags)
+    cluster_flags = (f"--name={etcd.name}", f"--initial-cluster={etcd.name}={peer}")
+    member_flags = (f"--initial-advertise-peer-urls={peer}", f"--data-dir={etcd.data_dir}")
+    command = (
+        KVORUMUTL,
+        "restore",
+        url,
+        "--yes",
+        "--to-etcd",
+        *cluster_flags,
+        *member_flags,
+        *flags,
+    )
     subprocess.run(command, check=True)
     etcd.start()
 
 
 @contextmanager
-def running(command: Sequence[str | Path], **environ: str) -> Iterator[None]:
+def run_in_background(command: Sequence[str | Path], **environ: str) -> Iterator[None]:
     """A program that goes on until it is ended."""
     with subprocess.Popen(command, env=os.environ | environ) as process:
         try:
@@ -192,36 +234,46 @@ def running(command: Sequence[str | Path], **environ: str) -> Iterator[None]:
             process.terminate()
 
 
-def test_beside_an_etcd(
-    store: Store, tmp_path: Path, new_reference: Binaries, members: MemberFactory
+def test_etcd_is_backed_up_and_restored(
+    s3_bucket: S3Bucket, tmp_path: Path, etcd37: EtcdBinaries, members: MemberFactory
 ) -> None:
     """`kvorumctl backup run`, and back into an etcd."""
-    etcd = members(new_reference.etcd, flags=QUICK).start()
+    etcd = members(etcd37.etcd, flags=FAST_ELECTION_FLAGS).start()
     with Client(etcd.endpoint) as client:
         client.auth.add_role("reader")
-    run = (CTL, "--endpoints", etcd.endpoint, "backup", "run", f"--to={store.url}")
-    kept = Kept(tmp_path, store.url)
+    command = (KVORUMCTL, "--endpoints", etcd.endpoint, "backup", "run", f"--to={s3_bucket.url}")
+    archive = ArchiveFixture(tmp_path, s3_bucket.url)
 
-    def backups() -> list[Backup]:
-        return asyncio.run(kept.listed())
+    def list_backups() -> list[BackupObject]:
+        return asyncio.run(archive.list_backups())
 
-    with running((*run, f"--work-dir={tmp_path / 'waiting'}")):
-        wait_for(lambda: any(one.kind is BackupKind.FULL for one in backups()), "a full backup")
-        witness = Witness([etcd.endpoint], 1.0)
+    with run_in_background((*command, f"--work-dir={tmp_path / 'waiting'}")):
+        wait_for(
+            lambda: any(backup.kind is BackupKind.FULL for backup in list_backups()),
+            "a full backup",
+        )
+        oracle = HistoryOracle([etcd.endpoint], 1.0)
         threading.Event().wait(10)
-        store.way.is_down = True
+        s3_bucket.proxy.is_down = True
         threading.Event().wait(5)
-        store.way.smooth()
-        witness.end()
-        wait_for(lambda: max(one.last for one in backups()) >= witness.last, "the end", timeout=120)
-    again = members(new_reference.etcd, flags=QUICK)
-    restore(again, store.url)
-    with Client(again.endpoint) as client:
-        assert pairs(client) == witness.states({witness.last})[witness.last]
+        s3_bucket.proxy.clear_faults()
+        oracle.stop()
+        wait_for(
+            lambda: max(backup.last for backup in list_backups()) >= oracle.last_revision,
+            "the end",
+            timeout=120,
+        )
+    restored = members(etcd37.etcd, flags=FAST_ELECTION_FLAGS)
+    restore_and_start_etcd(restored, s3_bucket.url)
+    with Client(restored.endpoint) as client:
+        assert (
+            read_all_key_values(client)
+            == oracle.get_states_at({oracle.last_revision})[oracle.last_revision]
+        )
         assert "reader" in client.auth.roles()
 
 
-def test_encrypted(store: Store, tmp_path: Path) -> None:
+def test_encrypted_backups_require_private_key(s3_bucket: S3Bucket, tmp_path: Path) -> None:
     """Members write what only the private key reads."""
     import pyrage
 
@@ -231,18 +283,29 @@ def test_encrypted(store: Store, tmp_path: Path) -> None:
     values = {f"k{number}": random.randbytes(99).hex() for number in range(3000)}
     with (
         Factory() as factory,
-        factory.cluster(3, backup_to=store.url, backup_recipient=str(key.to_public())) as cluster,
+        factory.cluster(
+            3, backup_to=s3_bucket.url, backup_recipient=str(key.to_public())
+        ) as cluster,
         Client(cluster.endpoints) as client,
     ):
-        until_saved(cluster)
+        wait_until_backed_up(cluster)
         client.put_many(values.items())
-        until_saved(cluster)
-        check = (CTL, "--endpoints", ",".join(cluster.endpoints), "backup", "test", store.url)
-        subprocess.run((*check, identity), check=True)
-        assert subprocess.run(check, capture_output=True, check=False).returncode
+        wait_until_backed_up(cluster)
+        test_command = (
+            KVORUMCTL,
+            "--endpoints",
+            ",".join(cluster.endpoints),
+            "backup",
+            "test",
+            s3_bucket.url,
+        )
+        subprocess.run((*test_command, identity), check=True)
+        assert subprocess.run(test_command, capture_output=True, check=False).returncode
     objects = [path for path in (tmp_path / "store").rglob("*") if path.name.endswith(".zst.age")]
     assert len(objects) >= 2
-    export = subprocess.run((UTL, "export", store.url, identity), check=True, capture_output=True)
+    export = subprocess.run(
+        (KVORUMUTL, "export", s3_bucket.url, identity), check=True, capture_output=True
+    )
     assert json.loads(export.stdout) == values
 
 

@@ -13,18 +13,18 @@ from kvorum.common.pb import etcdserverpb as pb
 from kvorum.testing.history import Get, Operation, Request
 from sim import words
 from sim.workload import (
-    NO_EFFECT,
+    NO_EFFECT_ERRORS,
     RequestGenerator,
 )
 from tests.e2e.chaos.members import ChaosMember
-from tests.harness.channels import Channel
+from tests.harness.channels import GrpcChannel
 
-TIMEOUT: Final = 3.0
-PATIENCE: Final = 0.05
+REQUEST_TIMEOUT_SECONDS: Final = 3.0
+RETRY_DELAY_SECONDS: Final = 0.05
 """Seconds until a client that was refused looks for another member."""
 
 
-class Records:
+class OperationHistory:
     """What all clients asked, and what they were told."""
 
     def __init__(self) -> None:
@@ -45,11 +45,11 @@ class Records:
             self.acknowledged += 1
             self._changed.set()
 
-    def failed(self, error: RpcError) -> None:
+    def record_failure(self, error: RpcError) -> None:
         text = f"{Code(error.code).name}: {error.message[:60]}"
         self.failures[text] = self.failures.get(text, 0) + 1
 
-    async def progress(self, count: int, seconds: float) -> bool:
+    async def wait_for_writes(self, count: int, seconds: float) -> bool:
         """Whether so many more writes are acknowledged within some time."""
         goal = self.acknowledged + count
         try:
@@ -62,122 +62,139 @@ class Records:
         return True
 
 
-class Connections:
+class MemberChannelPool:
     """One client's channels to the members, of which it uses one until it has a reason not to."""
 
-    def __init__(self, members: Sequence[ChaosMember], chance: Random) -> None:
+    def __init__(self, members: Sequence[ChaosMember], rng: Random) -> None:
         self.members = members
-        self.chance = chance
-        self._channels: dict[str, Channel] = {}
-        self._at = chance.choice(members)
+        self.rng = rng
+        self._channels: dict[str, GrpcChannel] = {}
+        self._current_member = rng.choice(members)
 
-    def channel(self) -> Channel:
-        if self.chance.random() < 0.02:
-            self.move()
-        at = self._at
-        if at.name not in self._channels:
-            self._channels[at.name] = at.channel()
-        return self._channels[at.name]
+    def get_channel(self) -> GrpcChannel:
+        if self.rng.random() < 0.02:
+            self.switch_member()
+        member = self._current_member
+        if member.name not in self._channels:
+            self._channels[member.name] = member.open_channel()
+        return self._channels[member.name]
 
     @property
-    def at(self) -> ChaosMember:
+    def current_member(self) -> ChaosMember:
         """Where the last channel leads."""
-        return self._at
+        return self._current_member
 
-    def move(self) -> None:
+    def switch_member(self) -> None:
         """Go to another member."""
-        others = [each for each in self.members if each is not self._at and each.running]
-        self._at = self.chance.choice(others or list(self.members))
+        others = [
+            member
+            for member in self.members
+            if member is not self._current_member and member.running
+        ]
+        self._current_member = self.rng.choice(others or list(self.members))
 
     async def close(self) -> None:
         for channel in self._channels.values():
             await channel.close()
 
 
-class Client:
+class WorkloadClient:
     """Sends one request after the other until it is stopped."""
 
     def __init__(
-        self, name: str, members: Sequence[ChaosMember], records: Records, chance: Random, keys: int
+        self,
+        name: str,
+        members: Sequence[ChaosMember],
+        history: OperationHistory,
+        rng: Random,
+        key_count: int,
     ) -> None:
         self.name = name
         self.stopped = False
-        self.think = 0.03
-        self._records = records
-        self._chance = chance
-        self._connections = Connections(members, chance)
-        self._requests = RequestGenerator(chance, keys, self._value)
-        self._written = 0
+        self.mean_think_seconds = 0.03
+        self._history = history
+        self._rng = rng
+        self._pool = MemberChannelPool(members, rng)
+        self._requests = RequestGenerator(rng, key_count, self._make_unique_value)
+        self._value_count = 0
 
     async def run(self) -> None:
         try:
             while not self.stopped:
-                await self._ask(self._requests.next())
-                await asyncio.sleep(self._chance.expovariate(1 / self.think))
+                await self._send_request(self._requests.next_request())
+                await asyncio.sleep(self._rng.expovariate(1 / self.mean_think_seconds))
         finally:
-            await self._connections.close()
+            await self._pool.close()
 
-    async def _ask(self, request: Request) -> None:
-        path, message = words.encode(request)
+    async def _send_request(self, request: Request) -> None:
+        path, message = words.encode_request(request)
         loop = asyncio.get_running_loop()
         start = loop.time()
         try:
-            channel = self._connections.channel()
-            answer = await channel.unary(path, message, timeout=TIMEOUT)
+            channel = self._pool.get_channel()
+            response = await channel.unary(path, message, timeout=REQUEST_TIMEOUT_SECONDS)
         except RpcError as error:
-            self._records.failed(error)
-            if not isinstance(request, Get) and not _was_not_done(error):
-                self._records.add(Operation(self.name, request, start, loop.time()))
-            self._connections.move()
-            await asyncio.sleep(PATIENCE)
+            self._history.record_failure(error)
+            if not isinstance(request, Get) and not _was_not_applied(error):
+                self._history.add(Operation(self.name, request, start, loop.time()))
+            self._pool.switch_member()
+            await asyncio.sleep(RETRY_DELAY_SECONDS)
             return
-        operation = Operation(self.name, request, start, loop.time(), words.decode(request, answer))
-        self._records.add(operation)
-        self._requests.remember(operation)
+        operation = Operation(
+            self.name, request, start, loop.time(), words.decode_response(request, response)
+        )
+        self._history.add(operation)
+        self._requests.record_mod_revisions(operation)
 
-    def _value(self) -> bytes:
-        self._written += 1
-        padding = self._chance.choice([0, 0, 20, 200])
-        return f"{self.name}.{self._written}.".encode() + b"x" * padding
+    def _make_unique_value(self) -> bytes:
+        self._value_count += 1
+        padding = self._rng.choice([0, 0, 20, 200])
+        return f"{self.name}.{self._value_count}.".encode() + b"x" * padding
 
 
-class Compactor:
+class CompactionClient:
     """Compacts now and then, some revisions behind what was last heard of."""
 
     def __init__(
-        self, members: Sequence[ChaosMember], records: Records, chance: Random, interval: float
+        self,
+        members: Sequence[ChaosMember],
+        history: OperationHistory,
+        rng: Random,
+        interval: float,
     ) -> None:
         self.stopped = False
-        self.compacted = 0
-        self._records = records
-        self._chance = chance
+        self.compact_revision = 0
+        self._history = history
+        self._rng = rng
         self._interval = interval
-        self._connections = Connections(members, chance)
+        self._pool = MemberChannelPool(members, rng)
 
     async def run(self) -> None:
         try:
             while not self.stopped:
-                await asyncio.sleep(self._chance.expovariate(1 / self._interval))
-                revision = self._records.revision - self._chance.randint(0, 100)
-                if revision > max(1, self.compacted):
+                await asyncio.sleep(self._rng.expovariate(1 / self._interval))
+                revision = self._history.revision - self._rng.randint(0, 100)
+                if revision > max(1, self.compact_revision):
                     await self._compact(revision)
         finally:
-            await self._connections.close()
+            await self._pool.close()
 
     async def _compact(self, revision: int) -> None:
-        request = pb.CompactionRequest(revision=revision, physical=self._chance.random() < 0.3)
+        request = pb.CompactionRequest(revision=revision, physical=self._rng.random() < 0.3)
         try:
-            channel = self._connections.channel()
-            await channel.unary(words.COMPACT, request.SerializeToString(), timeout=TIMEOUT)
+            channel = self._pool.get_channel()
+            await channel.unary(
+                words.COMPACT, request.SerializeToString(), timeout=REQUEST_TIMEOUT_SECONDS
+            )
         except RpcError as error:
-            self._records.failed(error)
-            self._connections.move()
+            self._history.record_failure(error)
+            self._pool.switch_member()
         else:
-            self.compacted = revision
+            self.compact_revision = revision
 
 
-def _was_not_done(error: RpcError) -> bool:
+def _was_not_applied(error: RpcError) -> bool:
     """Whether the error says for certain that a write had no effect, and never will."""
-    if error.message in NO_EFFECT:
+    if error.message in NO_EFFECT_ERRORS:
         return True
     return error.message.startswith("cannot connect to ") or "Connection refused" in error.message

@@ -9,95 +9,99 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.e2e.chaos.members import ChaosMember
-from tests.harness.binaries import etcd_version
-from tests.harness.network import Network
+from tests.harness.binaries import get_etcd_major_minor
+from tests.harness.network import NamespaceNetwork
 from tests.harness.ports import free_port
 from tests.harness.rpc import HASH_KV, RANGE, STATUS
 
-HEARTBEAT = 0.1
-ELECTION = 1.0
-POLL = 0.02
+HEARTBEAT_INTERVAL_SECONDS = 0.1
+ELECTION_TIMEOUT_SECONDS = 1.0
+POLL_INTERVAL_SECONDS = 0.02
 
 
 @dataclass(frozen=True, slots=True)
-class Settings:
+class SnapshotSettings:
     """What all members are told, each in the words of its release."""
 
     snapshot_count: int = 200
-    catch_up: int = 50
+    catchup_entries: int = 50
 
 
-def flags_for(binary: Path, settings: Settings) -> list[str]:
+def build_member_flags(binary: Path, settings: SnapshotSettings) -> list[str]:
     return [
-        f"--heartbeat-interval={HEARTBEAT * 1000:.0f}",
-        f"--election-timeout={ELECTION * 1000:.0f}",
+        f"--heartbeat-interval={HEARTBEAT_INTERVAL_SECONDS * 1000:.0f}",
+        f"--election-timeout={ELECTION_TIMEOUT_SECONDS * 1000:.0f}",
         f"--snapshot-count={settings.snapshot_count}",
-        *([f"--snapshot-catchup-entries={settings.catch_up}"] if has_short_log(binary) else []),
+        *(
+            [f"--snapshot-catchup-entries={settings.catchup_entries}"]
+            if has_catchup_entries_flag(binary)
+            else []
+        ),
         # Otherwise members may not come and go until all have been together for 5 s.
         "--strict-reconfig-check=false",
     ]
 
 
-def has_short_log(binary: Path) -> bool:
+def has_catchup_entries_flag(binary: Path) -> bool:
     """Etcd 3.5.1 cannot be told to keep fewer than 5,000 entries."""
-    return etcd_version(binary) >= (3, 6)
+    return get_etcd_major_minor(binary) >= (3, 6)
 
 
-class Cluster:
+class ChaosCluster:
     """Members by name, in the order of their numbers."""
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         binaries: Mapping[str, Path],
-        network: Network | None,
-        settings: Settings,
+        network: NamespaceNetwork | None,
+        settings: SnapshotSettings,
     ) -> None:
-        self.folder = folder
+        self.directory = directory
         self.network = network
         self.settings = settings
         self.members: dict[str, ChaosMember] = {}
-        self.ids: dict[str, int] = {}
+        self.member_ids: dict[str, int] = {}
         for name, binary in binaries.items():
-            self.plan(name, binary)
-        initial = self.initial(*binaries)
+            self.create_member(name, binary)
+        initial_cluster = self.format_initial_cluster(*binaries)
         for member in self.members.values():
-            member.initial = initial
+            member.initial_cluster = initial_cluster
 
-    def plan(self, name: str, binary: Path) -> ChaosMember:
+    def create_member(self, name: str, binary: Path) -> ChaosMember:
         """A member that is not started yet."""
         number = len(self.members)
-        place = self.network.places[number] if self.network else None
+        netns_host = self.network.hosts[number] if self.network else None
         member = ChaosMember(
             binary,
-            self.folder / name,
+            self.directory / name,
             number=number,
             name=name,
-            place=place,
-            flags=flags_for(binary, self.settings),
+            netns_host=netns_host,
+            flags=build_member_flags(binary, self.settings),
         )
-        member.watch_failpoints(free_port())
+        member.enable_failpoint_endpoint(free_port())
         self.members[name] = member
         return member
 
-    def initial(self, *names: str) -> str:
+    def format_initial_cluster(self, *names: str) -> str:
         return ",".join(f"{name}={self.members[name].peer_url}" for name in names)
 
     @property
-    def all(self) -> list[ChaosMember]:
+    def all_members(self) -> list[ChaosMember]:
         return list(self.members.values())
 
     @property
-    def serving(self) -> list[ChaosMember]:
-        return [member for member in self.all if member.serving]
+    def serving_members(self) -> list[ChaosMember]:
+        return [member for member in self.all_members if member.serving]
 
     async def start(self) -> None:
-        for member in self.all:
+        for member in self.all_members:
             member.spawn()
-        await self.settled(30.0)
+        await self.wait_for_leader(30.0)
 
     async def close(self) -> None:
-        for member in self.all:
+        for member in self.all_members:
             await member.close()
             if member.running:
                 member.crash()
@@ -107,96 +111,108 @@ class Cluster:
 
     # What is seen of it
 
-    async def views(self) -> dict[str, tuple[int, int, int]]:
+    async def fetch_raft_statuses(self) -> dict[str, tuple[int, int, int]]:
         """Of each member that answers: its id, whom it takes for the leader, and its term."""
-        members = self.all
-        replies = await asyncio.gather(*(member.ask(STATUS) for member in members))
-        found = {}
+        members = self.all_members
+        replies = await asyncio.gather(*(member.try_call(STATUS) for member in members))
+        statuses = {}
         for member, reply in zip(members, replies, strict=True):
             if reply is not None:
-                self.ids[member.name] = reply.header.member_id
-                found[member.name] = (reply.header.member_id, reply.leader, reply.raftTerm)
-        return found
+                self.member_ids[member.name] = reply.header.member_id
+                statuses[member.name] = (reply.header.member_id, reply.leader, reply.raftTerm)
+        return statuses
 
-    async def leader(self) -> ChaosMember | None:
+    async def find_leader(self) -> ChaosMember | None:
         """The one that most members follow, with itself."""
-        views = await self.views()
-        by_id = {identity: name for name, (identity, _, _) in views.items()}
-        for identity, leader, term in views.values():
-            if leader == identity:
-                votes = sum((led, at) == (identity, term) for _, led, at in views.values())
-                if 2 * votes > len(self.all):
-                    return self.members[by_id[identity]]
+        statuses = await self.fetch_raft_statuses()
+        by_id = {member_id: name for name, (member_id, _, _) in statuses.items()}
+        for member_id, leader, term in statuses.values():
+            if leader == member_id:
+                votes = sum(
+                    (peer_leader, peer_term) == (member_id, term)
+                    for _, peer_leader, peer_term in statuses.values()
+                )
+                if 2 * votes > len(self.all_members):
+                    return self.members[by_id[member_id]]
         return None
 
-    async def started(self, seconds: float) -> None:
+    async def wait_until_started(self, seconds: float) -> None:
         """Wait until all members that were started have come so far that they speak with peers."""
         loop = asyncio.get_running_loop()
-        end = loop.time() + seconds
-        while not all(member.speaks_with_peers() for member in self.all):
-            self.check_alive()
-            assert loop.time() < end, f"not started within {seconds} s: {await self.describe()}"
-            await asyncio.sleep(POLL)
+        deadline = loop.time() + seconds
+        while not all(member.is_serving_peers() for member in self.all_members):
+            self.assert_no_unexpected_exit()
+            assert loop.time() < deadline, (
+                f"not started within {seconds} s: {await self.describe_members()}"
+            )
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
-    async def settled(self, seconds: float) -> float:
+    async def wait_for_leader(self, seconds: float) -> float:
         """Wait until a majority follows a leader; how long that took."""
         loop = asyncio.get_running_loop()
         start = loop.time()
-        while await self.leader() is None:
-            self.check_alive()
+        while await self.find_leader() is None:
+            self.assert_no_unexpected_exit()
             if loop.time() - start > seconds:
-                raise AssertionError(f"no leader within {seconds} s: {await self.describe()}")
-            await asyncio.sleep(POLL)
+                raise AssertionError(
+                    f"no leader within {seconds} s: {await self.describe_members()}"
+                )
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
         return loop.time() - start
 
-    def check_alive(self) -> None:
-        for member in self.all:
+    def assert_no_unexpected_exit(self) -> None:
+        for member in self.all_members:
             if member.process is not None and not member.running and member.exit_code not in (-9,):
                 raise AssertionError(
                     f"{member.name} ended with {member.exit_code}:\n{member.log_tail(40)}"
                 )
 
-    async def describe(self) -> str:
-        views = await self.views()
+    async def describe_members(self) -> str:
+        statuses = await self.fetch_raft_statuses()
         lines = []
-        for member in self.all:
+        for member in self.all_members:
             state = "runs" if member.serving else "paused" if member.paused else "is down"
-            if member.name in views:
-                identity, leader, term = views[member.name]
-                state = f"{identity:x} follows {leader:x} in term {term}"
+            if member.name in statuses:
+                member_id, leader, term = statuses[member.name]
+                state = f"{member_id:x} follows {leader:x} in term {term}"
             lines.append(f"{member.name} {state}")
         return "; ".join(lines)
 
-    def log_tails(self, lines: int = 60) -> str:
-        return "\n".join(f"== {m.name}\n{m.log_tail(lines)}" for m in self.all)
+    def format_log_tails(self, lines: int = 60) -> str:
+        return "\n".join(f"== {m.name}\n{m.log_tail(lines)}" for m in self.all_members)
 
-    async def revision(self) -> int:
+    async def fetch_revision(self) -> int:
         """By a linearizable read."""
         for _ in range(200):
-            for member in self.serving:
-                reply = await member.ask(RANGE, timeout=2.0, key=b"k")
+            for member in self.serving_members:
+                reply = await member.try_call(RANGE, timeout=2.0, key=b"k")
                 if reply is not None:
                     return int(reply.header.revision)
-            await asyncio.sleep(POLL)
-        raise AssertionError(f"nobody answers: {await self.describe()}")
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
+        raise AssertionError(f"nobody answers: {await self.describe_members()}")
 
-    async def hashes(self, revision: int, seconds: float) -> dict[str, tuple[int, int]]:
+    async def fetch_kv_hashes(self, revision: int, seconds: float) -> dict[str, tuple[int, int]]:
         """HashKV of every member at a revision, with the revision compacted, once all have it.
 
         They can be compared only if all were asked after the same compaction, and one may be under
         way. If it is not everywhere in time, they are returned as they are.
         """
         loop = asyncio.get_running_loop()
-        end = loop.time() + seconds
-        found: dict[str, tuple[int, int]] = {}
-        while len(found) < len(self.all) or len({at for _, at in found.values()}) > 1:
-            for member in self.all:
-                reply = await member.ask(HASH_KV, timeout=2.0, revision=revision)
+        deadline = loop.time() + seconds
+        hashes: dict[str, tuple[int, int]] = {}
+        while (
+            len(hashes) < len(self.all_members)
+            or len({compacted for _, compacted in hashes.values()}) > 1
+        ):
+            for member in self.all_members:
+                reply = await member.try_call(HASH_KV, timeout=2.0, revision=revision)
                 if reply is not None:
-                    found[member.name] = (reply.hash, reply.compact_revision)
-            if loop.time() > end:
+                    hashes[member.name] = (reply.hash, reply.compact_revision)
+            if loop.time() > deadline:
                 break
-            await asyncio.sleep(POLL)
-        missing = set(self.members) - set(found)
-        assert not missing, f"{missing} have not reached {revision}: {await self.describe()}"
-        return found
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
+        missing = set(self.members) - set(hashes)
+        assert not missing, (
+            f"{missing} have not reached {revision}: {await self.describe_members()}"
+        )
+        return hashes

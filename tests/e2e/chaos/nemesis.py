@@ -7,13 +7,13 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Final
 
-from tests.e2e.chaos.cluster import Cluster
+from tests.e2e.chaos.cluster import ChaosCluster
 from tests.e2e.chaos.members import ChaosMember
-from tests.e2e.chaos.replacing import replace
-from tests.harness.network import Network, both_ways
+from tests.e2e.chaos.replacing import replace_member
+from tests.harness.network import NamespaceNetwork, make_bidirectional_links
 from tests.harness.rpc import DEFRAGMENT, MOVE_LEADER
 
-POINTS: Final = (
+PANIC_FAILPOINTS: Final = (
     "raftBeforeSave",
     "raftAfterSave",
     "raftBeforeLeaderSend",
@@ -33,7 +33,7 @@ POINTS: Final = (
     "beforeSendWatchResponse",
 )
 
-Disturbance = Callable[["Nemesis"], Awaitable[None]]
+FaultFunction = Callable[["Nemesis"], Awaitable[None]]
 
 
 class Nemesis:
@@ -41,76 +41,78 @@ class Nemesis:
 
     def __init__(
         self,
-        cluster: Cluster,
-        chance: Random,
-        kinds: dict[str, Disturbance],
-        hold: tuple[float, float] = (0.5, 4.0),
-        may_kill: Callable[[ChaosMember], bool] = lambda _: True,
+        cluster: ChaosCluster,
+        rng: Random,
+        faults: dict[str, FaultFunction],
+        duration_range: tuple[float, float] = (0.5, 4.0),
+        can_kill: Callable[[ChaosMember], bool] = lambda _: True,
     ) -> None:
         self.cluster = cluster
-        self.chance = chance
-        self.kinds = kinds
-        self.may_kill = may_kill
-        self.story: list[str] = []
+        self.rng = rng
+        self.faults = faults
+        self.can_kill = can_kill
+        self.event_log: list[str] = []
         """What was done, in words."""
-        self._hold = hold
-        self._left: list[str] = []
+        self._duration_range = duration_range
+        self._remaining_faults: list[str] = []
 
     @property
-    def network(self) -> Network:
+    def network(self) -> NamespaceNetwork:
         assert self.cluster.network is not None
         return self.cluster.network
 
-    def tell(self, text: str) -> None:
+    def log_event(self, text: str) -> None:
         now = asyncio.get_running_loop().time()
-        self.story.append(f"{now:.2f} {text}")
+        self.event_log.append(f"{now:.2f} {text}")
 
-    async def strike(self) -> str:
+    async def run_next_fault(self) -> str:
         """Do one thing, and take it back; its name. Every kind comes before one comes again."""
-        if not self._left:
-            self._left = sorted(self.kinds)
-            self.chance.shuffle(self._left)
-        name = self._left.pop()
-        self.tell(name)
-        await self.kinds[name](self)
-        await self.restore()
-        self.tell("made good")
+        if not self._remaining_faults:
+            self._remaining_faults = sorted(self.faults)
+            self.rng.shuffle(self._remaining_faults)
+        name = self._remaining_faults.pop()
+        self.log_event(name)
+        await self.faults[name](self)
+        await self.heal_cluster()
+        self.log_event("made good")
         return name
 
-    async def hold(self, factor: float = 1.0) -> None:
-        await asyncio.sleep(self.chance.uniform(*self._hold) * factor)
+    async def wait_fault_duration(self, factor: float = 1.0) -> None:
+        await asyncio.sleep(self.rng.uniform(*self._duration_range) * factor)
 
-    async def restore(self) -> None:
+    async def heal_cluster(self) -> None:
         """The network is whole, and all members run and speak with each other."""
         if self.cluster.network is not None:
             self.cluster.network.heal()
-        for member in self.cluster.all:
+        for member in self.cluster.all_members:
             if member.paused:
                 member.resume()
-        for member in self.cluster.all:
+        for member in self.cluster.all_members:
             if not member.running:
                 member.spawn()
-        await self.cluster.started(30.0)
+        await self.cluster.wait_until_started(30.0)
 
-    async def leader(self) -> ChaosMember:
-        await self.cluster.settled(20.0)
-        return await self.cluster.leader() or self.chance.choice(self.cluster.all)
+    async def wait_for_leader(self) -> ChaosMember:
+        await self.cluster.wait_for_leader(20.0)
+        return await self.cluster.find_leader() or self.rng.choice(self.cluster.all_members)
 
-    async def followers(self) -> list[ChaosMember]:
-        leader = await self.leader()
-        others = [member for member in self.cluster.all if member is not leader]
-        self.chance.shuffle(others)
+    async def get_shuffled_followers(self) -> list[ChaosMember]:
+        leader = await self.wait_for_leader()
+        others = [member for member in self.cluster.all_members if member is not leader]
+        self.rng.shuffle(others)
         return others
 
-    def numbers(self) -> list[int]:
-        return [member.number for member in self.cluster.all]
+    def get_member_numbers(self) -> list[int]:
+        return [member.number for member in self.cluster.all_members]
 
-    def others(self, member: ChaosMember) -> list[int]:
-        return [number for number in self.numbers() if number != member.number]
+    def get_peer_numbers(self, member: ChaosMember) -> list[int]:
+        return [number for number in self.get_member_numbers() if number != member.number]
 
-    def end(self, member: ChaosMember) -> None:
-        self.tell(f"{member.name} is killed" if self.may_kill(member) else f"{member.name} stops")
-        if self.may_kill(member):
+    def kill_or_stop(self, member: ChaosMember) -> None:
+        self.log_event(
+            f"{member.name} is killed" if self.can_kill(member) else f"{member.name} stops"
+        )
+        if self.can_kill(member):
             member.crash()
         else:
             member.stop()
@@ -120,212 +122,228 @@ class Nemesis:
 
 
 async def kill_leader(nemesis: Nemesis) -> None:
-    nemesis.end(await nemesis.leader())
-    await nemesis.hold()
+    nemesis.kill_or_stop(await nemesis.wait_for_leader())
+    await nemesis.wait_fault_duration()
 
 
 async def kill_follower(nemesis: Nemesis) -> None:
-    nemesis.end((await nemesis.followers())[0])
-    await nemesis.hold()
+    nemesis.kill_or_stop((await nemesis.get_shuffled_followers())[0])
+    await nemesis.wait_fault_duration()
 
 
-async def kill_most(nemesis: Nemesis) -> None:
+async def kill_all_but_one(nemesis: Nemesis) -> None:
     """All but one."""
-    spared = nemesis.chance.choice(nemesis.cluster.all)
-    for member in nemesis.cluster.all:
-        if member is not spared:
-            nemesis.end(member)
-    await nemesis.hold(0.5)
+    survivor = nemesis.rng.choice(nemesis.cluster.all_members)
+    for member in nemesis.cluster.all_members:
+        if member is not survivor:
+            nemesis.kill_or_stop(member)
+    await nemesis.wait_fault_duration(0.5)
 
 
 async def kill_all(nemesis: Nemesis) -> None:
-    for member in nemesis.cluster.all:
-        nemesis.end(member)
+    for member in nemesis.cluster.all_members:
+        nemesis.kill_or_stop(member)
 
 
-async def kill_again_and_again(nemesis: Nemesis) -> None:
+async def kill_follower_repeatedly(nemesis: Nemesis) -> None:
     """One that has no peace to catch up."""
-    (victim, *_) = await nemesis.followers()
+    (victim, *_) = await nemesis.get_shuffled_followers()
     for _ in range(3):
-        nemesis.end(victim)
+        nemesis.kill_or_stop(victim)
         victim.spawn()
-        await asyncio.sleep(nemesis.chance.uniform(0.1, 1.0))
+        await asyncio.sleep(nemesis.rng.uniform(0.1, 1.0))
 
 
 async def pause_leader(nemesis: Nemesis) -> None:
-    leader = await nemesis.leader()
-    nemesis.tell(f"{leader.name} stands still")
+    leader = await nemesis.wait_for_leader()
+    nemesis.log_event(f"{leader.name} stands still")
     leader.pause()
-    await nemesis.hold()
+    await nemesis.wait_fault_duration()
 
 
 async def pause_follower(nemesis: Nemesis) -> None:
-    (victim, *_) = await nemesis.followers()
+    (victim, *_) = await nemesis.get_shuffled_followers()
     victim.pause()
-    await nemesis.hold()
+    await nemesis.wait_fault_duration()
 
 
-async def stutter(nemesis: Nemesis) -> None:
+async def pause_members_briefly(nemesis: Nemesis) -> None:
     """Everybody stands still for moments, as on a machine that is overcommitted."""
     for _ in range(6):
-        victim = nemesis.chance.choice(nemesis.cluster.all)
+        victim = nemesis.rng.choice(nemesis.cluster.all_members)
         victim.pause()
-        await asyncio.sleep(nemesis.chance.uniform(0.05, 0.5))
+        await asyncio.sleep(nemesis.rng.uniform(0.05, 0.5))
         victim.resume()
 
 
-async def panic(nemesis: Nemesis) -> None:
+async def panic_at_failpoint(nemesis: Nemesis) -> None:
     """Somebody dies at a failpoint, if it comes by there."""
-    victim = nemesis.chance.choice(nemesis.cluster.all)
-    point = nemesis.chance.choice(POINTS)
-    if await asyncio.to_thread(victim.set_failpoint, point, "panic"):
-        nemesis.tell(f"{victim.name} is to panic at {point}")
-        await nemesis.hold(0.5)
+    victim = nemesis.rng.choice(nemesis.cluster.all_members)
+    failpoint = nemesis.rng.choice(PANIC_FAILPOINTS)
+    if await asyncio.to_thread(victim.set_failpoint, failpoint, "panic"):
+        nemesis.log_event(f"{victim.name} is to panic at {failpoint}")
+        await nemesis.wait_fault_duration(0.5)
         # A member that does not respond may be exiting, and must then be started again.
         while victim.running:
-            if await asyncio.to_thread(victim.set_failpoint, point, "off"):
+            if await asyncio.to_thread(victim.set_failpoint, failpoint, "off"):
                 return
             await asyncio.sleep(0.05)
-        nemesis.tell(f"{victim.name} has")
+        nemesis.log_event(f"{victim.name} has")
 
 
 async def move_leader(nemesis: Nemesis) -> None:
     """The leader hands over."""
-    leader = await nemesis.leader()
-    (heir, *_) = await nemesis.followers()
-    await leader.ask(MOVE_LEADER, timeout=3.0, targetID=nemesis.cluster.ids.get(heir.name, 0))
-    nemesis.tell(f"from {leader.name} to {heir.name}")
-    await nemesis.hold(0.2)
+    leader = await nemesis.wait_for_leader()
+    (transferee, *_) = await nemesis.get_shuffled_followers()
+    await leader.try_call(
+        MOVE_LEADER, timeout=3.0, targetID=nemesis.cluster.member_ids.get(transferee.name, 0)
+    )
+    nemesis.log_event(f"from {leader.name} to {transferee.name}")
+    await nemesis.wait_fault_duration(0.2)
 
 
 async def replace_follower(nemesis: Nemesis) -> None:
     """It loses its disk, and comes back as another member in its place."""
-    (victim, *_) = await nemesis.followers()
-    nemesis.tell(f"{victim.name} is removed, and joins again")
-    await replace(nemesis.cluster, victim, victim.binary)
+    (victim, *_) = await nemesis.get_shuffled_followers()
+    nemesis.log_event(f"{victim.name} is removed, and joins again")
+    await replace_member(nemesis.cluster, victim, victim.binary)
 
 
-async def defragment(nemesis: Nemesis) -> None:
-    victim = nemesis.chance.choice(nemesis.cluster.all)
-    await victim.ask(DEFRAGMENT, timeout=10.0)
+async def defragment_random_member(nemesis: Nemesis) -> None:
+    victim = nemesis.rng.choice(nemesis.cluster.all_members)
+    await victim.try_call(DEFRAGMENT, timeout=10.0)
 
 
 # The network
 
 
 async def isolate_leader(nemesis: Nemesis) -> None:
-    leader = await nemesis.leader()
-    nemesis.tell(f"{leader.name} is cut off")
-    nemesis.network.disturb(cut=both_ways(leader.number, *nemesis.others(leader)))
-    await nemesis.hold()
+    leader = await nemesis.wait_for_leader()
+    nemesis.log_event(f"{leader.name} is cut off")
+    nemesis.network.set_faults(
+        cut=make_bidirectional_links(leader.number, *nemesis.get_peer_numbers(leader))
+    )
+    await nemesis.wait_fault_duration()
 
 
 async def isolate_follower(nemesis: Nemesis) -> None:
-    (victim, *_) = await nemesis.followers()
-    nemesis.network.disturb(cut=both_ways(victim.number, *nemesis.others(victim)))
-    await nemesis.hold()
+    (victim, *_) = await nemesis.get_shuffled_followers()
+    nemesis.network.set_faults(
+        cut=make_bidirectional_links(victim.number, *nemesis.get_peer_numbers(victim))
+    )
+    await nemesis.wait_fault_duration()
 
 
 async def isolate_all(nemesis: Nemesis) -> None:
-    numbers = nemesis.numbers()
-    nemesis.network.disturb(cut={(a, b) for a in numbers for b in numbers})
-    await nemesis.hold()
+    numbers = nemesis.get_member_numbers()
+    nemesis.network.set_faults(cut={(a, b) for a in numbers for b in numbers})
+    await nemesis.wait_fault_duration()
 
 
-async def mute_leader(nemesis: Nemesis) -> None:
+async def drop_traffic_from_leader(nemesis: Nemesis) -> None:
     """It hears the others, they do not hear it."""
-    leader = await nemesis.leader()
-    nemesis.network.disturb(cut={(leader.number, other) for other in nemesis.others(leader)})
-    await nemesis.hold()
+    leader = await nemesis.wait_for_leader()
+    nemesis.network.set_faults(
+        cut={(leader.number, other) for other in nemesis.get_peer_numbers(leader)}
+    )
+    await nemesis.wait_fault_duration()
 
 
-async def deafen_leader(nemesis: Nemesis) -> None:
+async def drop_traffic_to_leader(nemesis: Nemesis) -> None:
     """They hear it, it does not hear them."""
-    leader = await nemesis.leader()
-    nemesis.network.disturb(cut={(other, leader.number) for other in nemesis.others(leader)})
-    await nemesis.hold()
+    leader = await nemesis.wait_for_leader()
+    nemesis.network.set_faults(
+        cut={(other, leader.number) for other in nemesis.get_peer_numbers(leader)}
+    )
+    await nemesis.wait_fault_duration()
 
 
-async def deafen_follower(nemesis: Nemesis) -> None:
-    (victim, *_) = await nemesis.followers()
-    nemesis.network.disturb(cut={(other, victim.number) for other in nemesis.others(victim)})
-    await nemesis.hold()
+async def drop_traffic_to_follower(nemesis: Nemesis) -> None:
+    (victim, *_) = await nemesis.get_shuffled_followers()
+    nemesis.network.set_faults(
+        cut={(other, victim.number) for other in nemesis.get_peer_numbers(victim)}
+    )
+    await nemesis.wait_fault_duration()
 
 
-async def bridge(nemesis: Nemesis) -> None:
+async def create_bridge_partition(nemesis: Nemesis) -> None:
     """One that both others hear, who do not hear each other."""
-    one, *rest = nemesis.numbers()
-    middle = nemesis.chance.choice([one, *rest])
-    sides = [number for number in [one, *rest] if number != middle]
-    nemesis.network.disturb(cut={(a, b) for a in sides for b in sides if a != b})
-    await nemesis.hold()
+    first, *rest = nemesis.get_member_numbers()
+    middle = nemesis.rng.choice([first, *rest])
+    sides = [number for number in [first, *rest] if number != middle]
+    nemesis.network.set_faults(cut={(a, b) for a in sides for b in sides if a != b})
+    await nemesis.wait_fault_duration()
 
 
-async def ring(nemesis: Nemesis) -> None:
+async def create_ring_partition(nemesis: Nemesis) -> None:
     """Each hears only the next."""
-    numbers = nemesis.numbers()
+    numbers = nemesis.get_member_numbers()
     count = len(numbers)
-    nemesis.network.disturb(cut={(numbers[n], numbers[(n + 1) % count]) for n in range(count)})
-    await nemesis.hold()
+    nemesis.network.set_faults(cut={(numbers[n], numbers[(n + 1) % count]) for n in range(count)})
+    await nemesis.wait_fault_duration()
 
 
-async def flap(nemesis: Nemesis) -> None:
+async def flap_network(nemesis: Nemesis) -> None:
     """Cut and whole in quick turns."""
     for _ in range(6):
-        victim = nemesis.chance.choice(nemesis.cluster.all)
-        nemesis.network.disturb(cut=both_ways(victim.number, *nemesis.others(victim)))
-        await asyncio.sleep(nemesis.chance.uniform(0.05, 0.6))
+        victim = nemesis.rng.choice(nemesis.cluster.all_members)
+        nemesis.network.set_faults(
+            cut=make_bidirectional_links(victim.number, *nemesis.get_peer_numbers(victim))
+        )
+        await asyncio.sleep(nemesis.rng.uniform(0.05, 0.6))
         nemesis.network.heal()
-        await asyncio.sleep(nemesis.chance.uniform(0.0, 0.3))
+        await asyncio.sleep(nemesis.rng.uniform(0.0, 0.3))
 
 
-async def slow(nemesis: Nemesis) -> None:
-    most = nemesis.chance.choice([0.02, 0.1, 0.3])
-    nemesis.network.disturb(delay=(most / 4, most))
-    await nemesis.hold()
+async def delay_packets(nemesis: Nemesis) -> None:
+    max_delay = nemesis.rng.choice([0.02, 0.1, 0.3])
+    nemesis.network.set_faults(delay=(max_delay / 4, max_delay))
+    await nemesis.wait_fault_duration()
 
 
-async def lossy(nemesis: Nemesis) -> None:
-    nemesis.network.disturb(loss=nemesis.chance.choice([0.02, 0.1, 0.3]))
-    await nemesis.hold()
+async def drop_random_packets(nemesis: Nemesis) -> None:
+    nemesis.network.set_faults(loss=nemesis.rng.choice([0.02, 0.1, 0.3]))
+    await nemesis.wait_fault_duration()
 
 
-async def cut_and_kill(nemesis: Nemesis) -> None:
+async def isolate_leader_and_kill_follower(nemesis: Nemesis) -> None:
     """The leader is cut off, and one of those who elect another dies."""
-    leader = await nemesis.leader()
-    nemesis.network.disturb(cut=both_ways(leader.number, *nemesis.others(leader)))
-    await nemesis.hold(0.7)
-    victim = nemesis.chance.choice([m for m in nemesis.cluster.all if m is not leader])
-    nemesis.end(victim)
-    await nemesis.hold(0.3)
+    leader = await nemesis.wait_for_leader()
+    nemesis.network.set_faults(
+        cut=make_bidirectional_links(leader.number, *nemesis.get_peer_numbers(leader))
+    )
+    await nemesis.wait_fault_duration(0.7)
+    victim = nemesis.rng.choice([m for m in nemesis.cluster.all_members if m is not leader])
+    nemesis.kill_or_stop(victim)
+    await nemesis.wait_fault_duration(0.3)
 
 
-PROCESSES: Final[dict[str, Disturbance]] = {
+PROCESS_FAULTS: Final[dict[str, FaultFunction]] = {
     "kill the leader": kill_leader,
     "kill a follower": kill_follower,
-    "kill all but one": kill_most,
+    "kill all but one": kill_all_but_one,
     "kill all": kill_all,
-    "kill one again and again": kill_again_and_again,
+    "kill one again and again": kill_follower_repeatedly,
     "pause the leader": pause_leader,
     "pause a follower": pause_follower,
-    "stutter": stutter,
-    "panic": panic,
-    "panic again": panic,
+    "stutter": pause_members_briefly,
+    "panic": panic_at_failpoint,
+    "panic again": panic_at_failpoint,
     "move the leader": move_leader,
     "replace a follower": replace_follower,
-    "defragment": defragment,
+    "defragment": defragment_random_member,
 }
-NETWORK: Final[dict[str, Disturbance]] = {
+NETWORK_FAULTS: Final[dict[str, FaultFunction]] = {
     "isolate the leader": isolate_leader,
     "isolate a follower": isolate_follower,
     "isolate all": isolate_all,
-    "mute the leader": mute_leader,
-    "deafen the leader": deafen_leader,
-    "deafen a follower": deafen_follower,
-    "bridge": bridge,
-    "ring": ring,
-    "flap": flap,
-    "slow": slow,
-    "lossy": lossy,
-    "cut and kill": cut_and_kill,
+    "mute the leader": drop_traffic_from_leader,
+    "deafen the leader": drop_traffic_to_leader,
+    "deafen a follower": drop_traffic_to_follower,
+    "bridge": create_bridge_partition,
+    "ring": create_ring_partition,
+    "flap": flap_network,
+    "slow": delay_packets,
+    "lossy": drop_random_packets,
+    "cut and kill": isolate_leader_and_kill_follower,
 }

@@ -7,74 +7,80 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from tests.e2e.chaos.cluster import POLL, Cluster, flags_for
+from tests.e2e.chaos.cluster import POLL_INTERVAL_SECONDS, ChaosCluster, build_member_flags
 from tests.e2e.chaos.members import ChaosMember
-from tests.harness.rpc import MEMBER_ADD, MEMBER_REMOVE, MOVE_LEADER, STATUS, Rpc
+from tests.harness.rpc import MEMBER_ADD, MEMBER_REMOVE, MOVE_LEADER, STATUS, RpcMethod
 
-_TRIES = 30
+_MAX_ATTEMPTS = 30
 
 
-async def take_over(cluster: Cluster, member: ChaosMember, binary: Path) -> None:
+async def restart_with_binary(cluster: ChaosCluster, member: ChaosMember, binary: Path) -> None:
     """Another program goes on with the member's folder."""
     await asyncio.to_thread(member.stop)
-    change_kind(cluster, member, binary)
+    set_member_binary(cluster, member, binary)
     member.spawn()
-    await caught_up(cluster, member)
+    await wait_until_caught_up(cluster, member)
 
 
-async def replace(cluster: Cluster, member: ChaosMember, binary: Path) -> None:
+async def replace_member(cluster: ChaosCluster, member: ChaosMember, binary: Path) -> None:
     """The member is removed, and another program takes its place, with nothing on disk."""
-    other = next(each for each in cluster.serving if each is not member)
-    await until_granted(other, MEMBER_REMOVE, ID=cluster.ids[member.name])
+    other = next(peer for peer in cluster.serving_members if peer is not member)
+    await call_until_success(other, MEMBER_REMOVE, ID=cluster.member_ids[member.name])
     await asyncio.to_thread(member.wait_exit)
     shutil.rmtree(member.data_dir)
-    await until_granted(other, MEMBER_ADD, peerURLs=[member.peer_url])
-    change_kind(cluster, member, binary)
+    await call_until_success(other, MEMBER_ADD, peerURLs=[member.peer_url])
+    set_member_binary(cluster, member, binary)
     member.flags.append("--initial-cluster-state=existing")
     member.spawn()
-    await caught_up(cluster, member)
+    await wait_until_caught_up(cluster, member)
 
 
-def change_kind(cluster: Cluster, member: ChaosMember, binary: Path) -> None:
+def set_member_binary(cluster: ChaosCluster, member: ChaosMember, binary: Path) -> None:
     member.binary = binary
-    member.flags = flags_for(binary, cluster.settings)
+    member.flags = build_member_flags(binary, cluster.settings)
 
 
-async def until_granted(member: ChaosMember, rpc: Rpc, **fields: Any) -> Any:
+async def call_until_success(member: ChaosMember, rpc: RpcMethod, **fields: Any) -> Any:
     """The reply; leaders change, and members have to be together for a while first."""
-    for _ in range(_TRIES):
-        reply = await member.ask(rpc, timeout=5.0, **fields)
+    for _ in range(_MAX_ATTEMPTS):
+        reply = await member.try_call(rpc, timeout=5.0, **fields)
         if reply is not None:
             return reply
         await asyncio.sleep(0.3)
-    raise AssertionError(f"{rpc.path} was refused {_TRIES} times at {member.name}")
+    raise AssertionError(f"{rpc.path} was refused {_MAX_ATTEMPTS} times at {member.name}")
 
 
-async def caught_up(cluster: Cluster, member: ChaosMember, seconds: float = 30.0) -> None:
+async def wait_until_caught_up(
+    cluster: ChaosCluster, member: ChaosMember, seconds: float = 30.0
+) -> None:
     """Wait until a member that has started has what the others have."""
     loop = asyncio.get_running_loop()
-    end = loop.time() + seconds
-    revision = await cluster.revision()
+    deadline = loop.time() + seconds
+    revision = await cluster.fetch_revision()
     while True:
-        cluster.check_alive()
-        reply = await member.ask(STATUS)
+        cluster.assert_no_unexpected_exit()
+        reply = await member.try_call(STATUS)
         if reply is not None:
-            cluster.ids[member.name] = reply.header.member_id
+            cluster.member_ids[member.name] = reply.header.member_id
             if reply.leader and reply.header.revision >= revision:
                 return
-        if loop.time() > end:
+        if loop.time() > deadline:
             raise AssertionError(f"{member.name} did not catch up:\n{member.log_tail(30)}")
-        await asyncio.sleep(POLL)
+        await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
 
-async def lead(cluster: Cluster, heir: ChaosMember) -> None:
+async def transfer_leadership(cluster: ChaosCluster, transferee: ChaosMember) -> None:
     """Have a member lead."""
-    await caught_up(cluster, heir)  # the others may have elected a leader before it has started
-    for _ in range(_TRIES):
-        await cluster.settled(20.0)
-        leader = await cluster.leader()
-        if leader is heir:
+    await wait_until_caught_up(
+        cluster, transferee
+    )  # the others may have elected a leader before it has started
+    for _ in range(_MAX_ATTEMPTS):
+        await cluster.wait_for_leader(20.0)
+        leader = await cluster.find_leader()
+        if leader is transferee:
             return
         if leader is not None:
-            await leader.ask(MOVE_LEADER, timeout=5.0, targetID=cluster.ids[heir.name])
-    raise AssertionError(f"{heir.name} will not lead: {await cluster.describe()}")
+            await leader.try_call(
+                MOVE_LEADER, timeout=5.0, targetID=cluster.member_ids[transferee.name]
+            )
+    raise AssertionError(f"{transferee.name} will not lead: {await cluster.describe_members()}")

@@ -9,38 +9,40 @@ from random import Random
 import pytest
 import uvloop
 
-from tests.e2e.chaos.cluster import Cluster, Settings
-from tests.e2e.chaos.nemesis import NETWORK, PROCESSES, Nemesis
-from tests.e2e.chaos.run import Run
-from tests.harness.network import Network
+from tests.e2e.chaos.cluster import ChaosCluster, SnapshotSettings
+from tests.e2e.chaos.nemesis import NETWORK_FAULTS, PROCESS_FAULTS, Nemesis
+from tests.e2e.chaos.run import ChaosRunner
+from tests.harness.network import NamespaceNetwork
 
-SECONDS = 40.0
-ROUND = 40.0
-SETTINGS = Settings(snapshot_count=200, catch_up=50)
+DEFAULT_DURATION_SECONDS = 40.0
+ROUND_SECONDS = 40.0
+SNAPSHOT_SETTINGS = SnapshotSettings(snapshot_count=200, catchup_entries=50)
 
 
 @pytest.mark.timeout(100_000)
-def test_chaos(
-    tmp_path: Path, kvorum: Path, network: Network, seed: int, pytestconfig: pytest.Config
+def test_cluster_stays_consistent_under_random_faults(
+    tmp_path: Path, kvorum: Path, network: NamespaceNetwork, seed: int, pytestconfig: pytest.Config
 ) -> None:
-    seconds = pytestconfig.getoption("chaos_seconds") or SECONDS
+    seconds = pytestconfig.getoption("chaos_seconds") or DEFAULT_DURATION_SECONDS
     print(f"--seed {seed} --chaos-seconds {seconds}")
-    cluster = Cluster(tmp_path, dict.fromkeys("abc", kvorum), network, SETTINGS)
-    uvloop.run(chaos(cluster, seed, seconds))
+    cluster = ChaosCluster(tmp_path, dict.fromkeys("abc", kvorum), network, SNAPSHOT_SETTINGS)
+    uvloop.run(run_chaos_rounds(cluster, seed, seconds))
 
 
-async def chaos(cluster: Cluster, seed: int, seconds: float) -> None:
+async def run_chaos_rounds(cluster: ChaosCluster, seed: int, seconds: float) -> None:
     loop = asyncio.get_running_loop()
-    end = loop.time() + seconds
+    deadline = loop.time() + seconds
     try:
         await cluster.start()
-        run = Run(cluster, seed)
-        nemesis = Nemesis(cluster, Random(seed), PROCESSES | NETWORK)
-        while loop.time() < end:
-            report = await run.disturbed(nemesis, min(ROUND, end - loop.time()))
+        runner = ChaosRunner(cluster, seed)
+        nemesis = Nemesis(cluster, Random(seed), PROCESS_FAULTS | NETWORK_FAULTS)
+        while loop.time() < deadline:
+            report = await runner.run_round_with_faults(
+                nemesis, min(ROUND_SECONDS, deadline - loop.time())
+            )
             print(report)
             print(report.failures)
-            told = [*report.wrong, *nemesis.story, cluster.log_tails()]
-            assert not report.wrong, "\n".join(told)
+            details = [*report.violations, *nemesis.event_log, cluster.format_log_tails()]
+            assert not report.violations, "\n".join(details)
     finally:
         await cluster.close()

@@ -20,126 +20,160 @@ from kvorum.testing.history import (
     Put,
     PutResult,
 )
-from kvorum.testing.kvmodel import State
+from kvorum.testing.kvmodel import KeyspaceState
 from kvorum.testing.watch_guarantees import Response, Watch
-from tests.e2e.chaos.clients import Records
-from tests.e2e.chaos.serving import Release, Serving
-from tests.e2e.chaos.verdicts import verdict, writes_of
-from tests.e2e.chaos.watchers import ASKED_FOR, Watcher
+from tests.e2e.chaos.clients import OperationHistory
+from tests.e2e.chaos.serving import EtcdVersion, WatchAttribution
+from tests.e2e.chaos.verdicts import find_history_violations, group_events_by_revision
+from tests.e2e.chaos.watchers import BROADCAST_WATCH_ID, ResumingWatcher
 
 
-def pair(number: int) -> KeyValue:
+def make_key_value(number: int) -> KeyValue:
     return KeyValue(b"k", b"%d" % number, 2, number + 1, number, 0)
 
 
-def history(count: int) -> Records:
+def make_history(count: int) -> OperationHistory:
     """So many puts of one key, at the revisions from 2 on, and a read after each."""
-    records = Records()
+    history = OperationHistory()
     for number in range(1, count + 1):
         revision, start = number + 1, float(2 * number)
         put = Operation("a", Put(b"k", b"%d" % number), start, start + 0.5, PutResult(revision))
-        told = GetResult(revision, (pair(number),), 1)
-        records.add(put)
-        records.add(Operation("b", Get(b"k"), start + 1, start + 1.5, told))
-    return records
+        result = GetResult(revision, (make_key_value(number),), 1)
+        history.add(put)
+        history.add(Operation("b", Get(b"k"), start + 1, start + 1.5, result))
+    return history
 
 
-def watcher(numbers: list[int]) -> Watcher:
-    made = Watcher("w", [None], Random(1), b"k", b"", start=2)  # type: ignore[list-item]
+def make_watcher(numbers: list[int]) -> ResumingWatcher:
+    watcher = ResumingWatcher("w", [None], Random(1), b"k", b"", start=2)  # type: ignore[list-item]
     for number in numbers:
-        event = Event("put", pair(number))
-        made.current.responses.append(Response(number + 1, (event,)))
-    return made
+        event = Event("put", make_key_value(number))
+        watcher.current_watch.responses.append(Response(number + 1, (event,)))
+    return watcher
 
 
-def wrong(records: Records, numbers: list[int]) -> str:
-    return "\n".join(verdict(records, [watcher(numbers)], State(), 6, compacted=False))
+def report_violations(history: OperationHistory, numbers: list[int]) -> str:
+    return "\n".join(
+        find_history_violations(
+            history, [make_watcher(numbers)], KeyspaceState(), 6, compacted=False
+        )
+    )
 
 
-def test_watches_together_tell_what_happened() -> None:
-    first, second, fourth = (Event("put", pair(number)) for number in (1, 2, 4))
-    one = Watch(b"k", start=2, responses=[Response(3, (first, second))])
+def test_events_from_several_watches_are_merged() -> None:
+    first, second, fourth = (Event("put", make_key_value(number)) for number in (1, 2, 4))
+    watch = Watch(b"k", start=2, responses=[Response(3, (first, second))])
     other = Watch(b"k", start=3, responses=[Response(5, (second, fourth))])
-    assert writes_of([other, one]) == {2: (first,), 3: (second,), 5: (fourth,)}
+    assert group_events_by_revision([other, watch]) == {2: (first,), 3: (second,), 5: (fourth,)}
 
 
-async def judge() -> None:
-    assert wrong(history(5), [1, 2, 3, 4, 5]) == ""
+async def assert_violations_are_detected() -> None:
+    assert report_violations(make_history(5), [1, 2, 3, 4, 5]) == ""
 
-    stale = history(5)
-    stale.operations[-1] = replace(stale.operations[-1], result=GetResult(5, (pair(4),), 1))
-    assert "its revision is not newer" in wrong(stale, [1, 2, 3, 4, 5])
+    stale = make_history(5)
+    stale.operations[-1] = replace(
+        stale.operations[-1], result=GetResult(5, (make_key_value(4),), 1)
+    )
+    assert "its revision is not newer" in report_violations(stale, [1, 2, 3, 4, 5])
 
-    lost = history(5)
+    lost = make_history(5)
     lost.operations[8:] = [
         Operation("a", Put(b"k", b"new"), 10.0, 10.5, PutResult(5))  # the fourth was acknowledged
     ]
-    assert "two writes have revision 5" in wrong(lost, [1, 2, 3, 4])
+    assert "two writes have revision 5" in report_violations(lost, [1, 2, 3, 4])
 
-    assert "never arrived" in wrong(history(5), [1, 2, 4, 5])
-    assert "arrived twice" in wrong(history(5), [1, 2, 2, 3, 4, 5])
-    assert "stands at 4, and missed" in wrong(history(5), [1, 2, 3])
-
-
-def test_each_wrong_is_found() -> None:
-    asyncio.run(judge())
+    assert "never arrived" in report_violations(make_history(5), [1, 2, 4, 5])
+    assert "arrived twice" in report_violations(make_history(5), [1, 2, 2, 3, 4, 5])
+    assert "stands at 4, and missed" in report_violations(make_history(5), [1, 2, 3])
 
 
-def served(log: Path, release: Release, *, ours: bool = False, snapshots: int = 1) -> Serving:
+def test_each_kind_of_violation_is_detected() -> None:
+    asyncio.run(assert_violations_are_detected())
+
+
+def make_watch_attribution(
+    log: Path, release: EtcdVersion, *, is_kvorum: bool = False, snapshots: int = 1
+) -> WatchAttribution:
     """By a member on which so many snapshots were installed meanwhile, and one before and after."""
     line = b'{"level":"info","msg":"applying snapshot"}\n'
     log.write_bytes(line * (snapshots + 2))
     size = len(line)
-    life = deque([(1.0, "starts"), (2.5, "stands still"), (9.0, "goes on")])
-    return Serving("b", release, ours, log, life, 2.0, size, 3.0, size * (snapshots + 1))
+    lifecycle = deque([(1.0, "starts"), (2.5, "stands still"), (9.0, "goes on")])
+    return WatchAttribution(
+        "b", release, is_kvorum, log, lifecycle, 2.0, size, 3.0, size * (snapshots + 1)
+    )
 
 
-def told(serving: Serving, numbers: list[int]) -> str:
+def check_attributed_watch(attribution: WatchAttribution, numbers: list[int]) -> str:
     """What is wrong with a watch served by it."""
 
-    async def judged() -> str:
-        one = watcher(numbers)
-        one.servings[one.current.name] = serving
-        return "\n".join(verdict(history(5), [one], State(), 6, compacted=False))
+    async def run_checks() -> str:
+        watcher = make_watcher(numbers)
+        watcher.attributions[watcher.current_watch.name] = attribution
+        return "\n".join(
+            find_history_violations(make_history(5), [watcher], KeyspaceState(), 6, compacted=False)
+        )
 
-    return asyncio.run(judged())
-
-
-TWICE = [1, 2, 3, 2, 3, 4, 5]
-
-
-def test_a_verdict_tells_who_served_the_watch_and_what_befell_it(tmp_path: Path) -> None:
-    wrong = told(served(tmp_path / "log", (3, 7, 1), ours=True), TWICE)
-    assert "arrived twice" in wrong
-    assert "watch w #0 was served by b (Kvorum) from 2.00 to 3.00;" in wrong
-    assert "snapshots installed on it meanwhile: 1;" in wrong
-    assert "its last: 1.00 starts, 2.50 stands still" in wrong
-    assert "goes on" not in wrong
+    return asyncio.run(run_checks())
 
 
-@pytest.mark.parametrize("numbers", [TWICE, [1, 1, 2, 3, 4, 5], [1, 2, 3, 4, 5, 1, 2, 3, 4, 5]])
-def test_old_etcd_may_go_back_once_for_each_snapshot(tmp_path: Path, numbers: list[int]) -> None:
-    assert told(served(tmp_path / "log", (3, 5, 1)), numbers) == ""
-    assert told(served(tmp_path / "log", (3, 5, 7)), numbers) == ""
+PUTS_WITH_DUPLICATES = [1, 2, 3, 2, 3, 4, 5]
+
+
+def test_report_names_serving_member_and_its_recent_events(tmp_path: Path) -> None:
+    report = check_attributed_watch(
+        make_watch_attribution(tmp_path / "log", (3, 7, 1), is_kvorum=True), PUTS_WITH_DUPLICATES
+    )
+    assert "arrived twice" in report
+    assert "watch w #0 was served by b (Kvorum) from 2.00 to 3.00;" in report
+    assert "snapshots installed on it meanwhile: 1;" in report
+    assert "its last: 1.00 starts, 2.50 stands still" in report
+    assert "goes on" not in report
+
+
+@pytest.mark.parametrize(
+    "numbers", [PUTS_WITH_DUPLICATES, [1, 1, 2, 3, 4, 5], [1, 2, 3, 4, 5, 1, 2, 3, 4, 5]]
+)
+def test_old_etcd_may_resend_events_once_per_snapshot(tmp_path: Path, numbers: list[int]) -> None:
+    assert (
+        check_attributed_watch(make_watch_attribution(tmp_path / "log", (3, 5, 1)), numbers) == ""
+    )
+    assert (
+        check_attributed_watch(make_watch_attribution(tmp_path / "log", (3, 5, 7)), numbers) == ""
+    )
     for release in [(3, 5, 8), (3, 6, 0), (3, 7, 1)]:
-        assert "arrived twice" in told(served(tmp_path / "log", release), numbers)
-    assert "arrived twice" in told(served(tmp_path / "log", (3, 5, 1), ours=True), numbers)
-    assert "arrived twice" in told(served(tmp_path / "log", (3, 5, 1), snapshots=0), numbers)
+        assert "arrived twice" in check_attributed_watch(
+            make_watch_attribution(tmp_path / "log", release), numbers
+        )
+    assert "arrived twice" in check_attributed_watch(
+        make_watch_attribution(tmp_path / "log", (3, 5, 1), is_kvorum=True), numbers
+    )
+    assert "arrived twice" in check_attributed_watch(
+        make_watch_attribution(tmp_path / "log", (3, 5, 1), snapshots=0), numbers
+    )
 
 
-def test_old_etcd_is_not_believed_a_notice_that_was_asked_for(tmp_path: Path) -> None:
+def test_requested_progress_notification_from_old_etcd_is_ignored(tmp_path: Path) -> None:
     """It comes before events that it says have come."""
-    for release, ours, believed in [
+    for release, is_kvorum, is_trusted in [
         ((3, 5, 1), False, False),
         ((3, 5, 8), False, True),
         ((3, 5, 1), True, True),
     ]:
-        for watch_id, counts in [(ASKED_FOR, believed), (0, True)]:
-            one = watcher([1, 2, 3])
-            one.servings[one.current.name] = served(tmp_path / "log", release, ours=ours)
-            notice = pb.WatchResponse(watch_id=watch_id)
-            notice.header.revision = 6
-            assert not one._take(one.current, notice.SerializeToString())
-            one.current.responses += watcher([4, 5]).current.responses
-            found = "\n".join(verdict(history(5), [one], State(), 6, compacted=False))
-            assert ("is not bookmarkable" in found) == counts, (release, ours, watch_id)
+        for watch_id, is_checked in [(BROADCAST_WATCH_ID, is_trusted), (0, True)]:
+            watcher = make_watcher([1, 2, 3])
+            watcher.attributions[watcher.current_watch.name] = make_watch_attribution(
+                tmp_path / "log", release, is_kvorum=is_kvorum
+            )
+            notification = pb.WatchResponse(watch_id=watch_id)
+            notification.header.revision = 6
+            assert not watcher._handle_response(
+                watcher.current_watch, notification.SerializeToString()
+            )
+            watcher.current_watch.responses += make_watcher([4, 5]).current_watch.responses
+            report = "\n".join(
+                find_history_violations(
+                    make_history(5), [watcher], KeyspaceState(), 6, compacted=False
+                )
+            )
+            assert ("is not bookmarkable" in report) == is_checked, (release, is_kvorum, watch_id)

@@ -7,92 +7,107 @@ from dataclasses import replace
 from itertools import groupby
 from typing import Final
 
-from kvorum.testing.history import Event, in_range
-from kvorum.testing.kvmodel import State
-from kvorum.testing.linearizability import Undecided, check
-from kvorum.testing.watch_guarantees import OTHER_PAIR, Watch, Writes, check_watches
-from sim.workload import (
-    complete_responses,
+from kvorum.testing.history import Event, is_key_in_range
+from kvorum.testing.kvmodel import KeyspaceState
+from kvorum.testing.linearizability import SearchLimitExceededError, check
+from kvorum.testing.watch_guarantees import (
+    PREV_KV_MISMATCH_TEXT,
+    EventsByRevision,
+    Watch,
+    check_watches,
 )
-from tests.e2e.chaos.clients import Records
-from tests.e2e.chaos.serving import without_resent
-from tests.e2e.chaos.watchers import Watcher
+from sim.workload import (
+    drop_trailing_fragments,
+)
+from tests.e2e.chaos.clients import OperationHistory
+from tests.e2e.chaos.serving import remove_resent_events
+from tests.e2e.chaos.watchers import ResumingWatcher
 
-KEYS: Final = (b"k", b"k~")
+KEY_BOUNDS: Final = (b"k", b"k~")
 """All that clients write is between these."""
 
 
-def verdict(
-    records: Records,
-    watchers: Sequence[Watcher],
-    initial: State,
+def find_history_violations(
+    history: OperationHistory,
+    watchers: Sequence[ResumingWatcher],
+    initial: KeyspaceState,
     revision: int,
     *,
     compacted: bool,
 ) -> list[str]:
     """What is wrong with what clients and watchers were told, up to a revision that all watchers
     have had the time to reach. ``compacted``: some of the history was."""
-    watches = [excused(watcher, watch) for watcher in watchers for watch in watcher.watches]
-    events = [event for watch in watches for event in watch.events()]
-    applied = whole_revisions(watches)
-    try:
-        judged = check(records.operations, initial=initial, events=events, applied=applied)
-    except Undecided as error:
-        return [f"the history could not be judged: {error}"]
-    if not judged.ok:
-        return [judged.explanation]
-    wrong = [
-        each
-        for each in check_watches(watches, judged.events)
-        # The pair before may be compacted by the time that a watch is sent the one after.
-        if not (compacted and each.promise == "faithful" and OTHER_PAIR in each.what)
+    watches = [
+        remove_tolerated_duplicates(watcher, watch)
+        for watcher in watchers
+        for watch in watcher.watches
     ]
-    found = [str(each) for each in wrong]
-    named = {each.watch for each in wrong}
+    events = [event for watch in watches for event in watch.events()]
+    applied = collect_complete_revisions(watches)
+    try:
+        result = check(history.operations, initial=initial, events=events, applied=applied)
+    except SearchLimitExceededError as error:
+        return [f"the history could not be judged: {error}"]
+    if not result.ok:
+        return [result.explanation]
+    violations = [
+        violation
+        for violation in check_watches(watches, result.events)
+        # The pair before may be compacted by the time that a watch is sent the one after.
+        if not (
+            compacted
+            and violation.guarantee == "faithful"
+            and PREV_KV_MISMATCH_TEXT in violation.description
+        )
+    ]
+    messages = [str(violation) for violation in violations]
+    failed_watches = {violation.watch for violation in violations}
     for watcher in watchers:
-        reached = watcher.reached()
+        reached = watcher.get_reached_revision()
         missing = [
             event
-            for at, made in judged.events.items()
-            if reached < at <= revision
-            for event in made
-            if watcher.current.wants(event)
+            for event_revision, revision_events in result.events.items()
+            if reached < event_revision <= revision
+            for event in revision_events
+            if watcher.current_watch.matches_event(event)
         ]
         if missing:
-            found.append(f"{watcher.name} stands at {reached}, and missed {missing[0]}")
-            named.add(watcher.current.name)
-        found += [
-            f"watch {name} was served by {serving}"
-            for name, serving in watcher.servings.items()
-            if name in named
+            messages.append(f"{watcher.name} stands at {reached}, and missed {missing[0]}")
+            failed_watches.add(watcher.current_watch.name)
+        messages += [
+            f"watch {name} was served by {attribution}"
+            for name, attribution in watcher.attributions.items()
+            if name in failed_watches
         ]
-    return found
+    return messages
 
 
-def whole_revisions(watches: Sequence[Watch]) -> Writes:
+def collect_complete_revisions(watches: Sequence[Watch]) -> EventsByRevision:
     """All events of the revisions that a watch of all keys was told of. After many rounds there are
     hundreds of requests of which nobody knows what became of them, and one may well explain an
     event together with another that never happened."""
-    return writes_of(
+    return group_events_by_revision(
         [
-            replace(watch, responses=complete_responses(watch.responses))
+            replace(watch, responses=drop_trailing_fragments(watch.responses))
             for watch in watches
-            if all(in_range(key, watch.key, watch.end) for key in KEYS)
+            if all(is_key_in_range(key, watch.key, watch.end) for key in KEY_BOUNDS)
         ]
     )
 
 
-def writes_of(watches: Sequence[Watch]) -> dict[int, tuple[Event, ...]]:
+def group_events_by_revision(watches: Sequence[Watch]) -> dict[int, tuple[Event, ...]]:
     """What happened according to the watches: each event once, ordered by revision and key."""
-    every = {(event.kv.mod, event.kv.key): event for watch in watches for event in watch.events()}
-    ordered = sorted(every.items())
+    unique = {(event.kv.mod, event.kv.key): event for watch in watches for event in watch.events()}
+    ordered = sorted(unique.items())
     return {
         revision: tuple(event for _, event in group)
         for revision, group in groupby(ordered, key=lambda item: item[0][0])
     }
 
 
-def excused(watcher: Watcher, watch: Watch) -> Watch:
+def remove_tolerated_duplicates(watcher: ResumingWatcher, watch: Watch) -> Watch:
     """Without what its member is known to send twice."""
-    serving = watcher.servings.get(watch.name)
-    return without_resent(watch, serving.resends()) if serving else watch
+    attribution = watcher.attributions.get(watch.name)
+    return (
+        remove_resent_events(watch, attribution.count_allowed_resends()) if attribution else watch
+    )

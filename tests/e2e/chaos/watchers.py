@@ -13,31 +13,31 @@ from kvorum.common.pb import etcdserverpb as pb
 from kvorum.testing.watch_guarantees import Watch
 from sim import words
 from sim.workload import (
-    PROGRESS,
-    create_request,
-    record_response,
-    successor,
+    PROGRESS_REQUEST,
+    encode_watch_create_request,
+    make_resumed_watch,
+    record_watch_response,
 )
-from tests.e2e.chaos.clients import PATIENCE, Connections
+from tests.e2e.chaos.clients import RETRY_DELAY_SECONDS, MemberChannelPool
 from tests.e2e.chaos.members import ChaosMember
-from tests.e2e.chaos.serving import Serving
+from tests.e2e.chaos.serving import WatchAttribution
 
-SILENCE: Final = 3.0
+IDLE_TIMEOUT_SECONDS: Final = 3.0
 """Seconds without a word after which a watcher asks for progress, and then goes elsewhere."""
 
-ASKED_FOR: Final = -1
+BROADCAST_WATCH_ID: Final = -1
 """The watch id of a progress notice for all watches of a stream."""
 
 
-class Watcher:
-    """One range, watched in a chain of watches; ``watches`` has them all, and ``servings`` by
+class ResumingWatcher:
+    """One range, watched in a chain of watches; ``watches`` has them all, and ``attributions`` by
     their names who served them."""
 
     def __init__(
         self,
         name: str,
         members: Sequence[ChaosMember],
-        chance: Random,
+        rng: Random,
         key: bytes,
         end: bytes,
         *,
@@ -47,86 +47,89 @@ class Watcher:
         self.name = name
         self.stopped = False
         self.watches = [Watch(key, end, start, prev=prev, name=f"{name} #0")]
-        self.servings: dict[str, Serving] = {}
+        self.attributions: dict[str, WatchAttribution] = {}
         self.errors: list[str] = []
-        self._chance = chance
-        self._connections = Connections(members, chance)
-        self._told = asyncio.Event()
+        self._rng = rng
+        self._pool = MemberChannelPool(members, rng)
+        self._received = asyncio.Event()
 
     @property
-    def current(self) -> Watch:
+    def current_watch(self) -> Watch:
         return self.watches[-1]
 
     async def run(self) -> None:
         try:
             while not self.stopped:
-                await self._watch(self.current)
+                await self._run_watch(self.current_watch)
                 if not self.stopped:
-                    self._connections.move()
-                    await asyncio.sleep(PATIENCE)
-                    self._succeed()
+                    self._pool.switch_member()
+                    await asyncio.sleep(RETRY_DELAY_SECONDS)
+                    self._append_resumed_watch()
         finally:
-            await self._connections.close()
+            await self._pool.close()
 
-    async def _watch(self, watch: Watch) -> None:
+    async def _run_watch(self, watch: Watch) -> None:
         """Until the stream ends, or stays silent for too long."""
         try:
-            channel = self._connections.channel()
-            self.servings[watch.name] = self._connections.at.serving_now()
-            stream = await channel.stream(words.WATCH)
+            channel = self._pool.get_channel()
+            self.attributions[watch.name] = self._pool.current_member.start_watch_attribution()
+            stream = await channel.open_stream(words.WATCH)
             async with stream:
-                await stream.send(create_request(watch, self._chance))
-                await self._read(stream, watch)
+                await stream.send(encode_watch_create_request(watch, self._rng))
+                await self._read_responses(stream, watch)
         except RpcError as error:
             self.errors.append(str(error))
         finally:
-            self.servings[watch.name].close()
+            self.attributions[watch.name].close()
 
-    async def _read(self, stream: StreamCall, watch: Watch) -> None:
-        asked = False
+    async def _read_responses(self, stream: StreamCall, watch: Watch) -> None:
+        progress_requested = False
         while True:
             try:
-                async with asyncio.timeout(SILENCE / 2):
+                async with asyncio.timeout(IDLE_TIMEOUT_SECONDS / 2):
                     message = await stream.recv()
             except TimeoutError:
-                if asked:
+                if progress_requested:
                     return
-                asked = True
-                await stream.send(PROGRESS)
+                progress_requested = True
+                await stream.send(PROGRESS_REQUEST)
                 continue
-            if message is None or self._take(watch, message):
+            if message is None or self._handle_response(watch, message):
                 return
-            asked = False
-            if self._chance.random() < 0.002:
+            progress_requested = False
+            if self._rng.random() < 0.002:
                 return  # leaves, and comes back
 
-    def _take(self, watch: Watch, message: bytes) -> bool:
+    def _handle_response(self, watch: Watch, message: bytes) -> bool:
         """Write a response down; whether it is the last."""
-        made = pb.WatchResponse.FromString(message)
-        if made.watch_id == ASKED_FOR and not self.servings[watch.name].orders_notices():
+        response = pb.WatchResponse.FromString(message)
+        if (
+            response.watch_id == BROADCAST_WATCH_ID
+            and not self.attributions[watch.name].has_ordered_progress_notifications()
+        ):
             return False
-        if made.canceled:
-            self.errors.append(f"canceled: {made.cancel_reason} {made.compact_revision}")
-        record_response(watch, made)
-        self._told.set()
-        return bool(made.canceled)
+        if response.canceled:
+            self.errors.append(f"canceled: {response.cancel_reason} {response.compact_revision}")
+        record_watch_response(watch, response)
+        self._received.set()
+        return bool(response.canceled)
 
-    def _succeed(self) -> None:
-        made = successor(self.current)
-        made.name = f"{self.name} #{len(self.watches)}"
-        self.watches.append(made)
+    def _append_resumed_watch(self) -> None:
+        watch = make_resumed_watch(self.current_watch)
+        watch.name = f"{self.name} #{len(self.watches)}"
+        self.watches.append(watch)
 
-    def reached(self) -> int:
+    def get_reached_revision(self) -> int:
         """The revision up to which it has been told everything."""
-        return max(watch.reached() for watch in self.watches)
+        return max(watch.get_last_revision() for watch in self.watches)
 
-    async def reach(self, revision: int, seconds: float) -> bool:
+    async def wait_for_revision(self, revision: int, seconds: float) -> bool:
         """Whether it is told of a revision within some time."""
         try:
             async with asyncio.timeout(seconds):
-                while self.reached() < revision:
-                    self._told.clear()
-                    await self._told.wait()
+                while self.get_reached_revision() < revision:
+                    self._received.clear()
+                    await self._received.wait()
         except TimeoutError:
             return False
         return True

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.corruption.clusters import filled_cluster
-from tests.harness.member import Member, MemberFactory
+from tests.e2e.corruption.clusters import start_populated_cluster
+from tests.harness.member import MemberFactory, MemberProcess
 
 
 @pytest.fixture
-def three(members: MemberFactory, kvorum: Path) -> list[Member]:
-    """Three members with `clusters.MANY` keys."""
-    return filled_cluster([members(kvorum, name=f"m{number}") for number in range(3)])
+def three_members(members: MemberFactory, kvorum: Path) -> list[MemberProcess]:
+    """Three members with `clusters.KEY_COUNT` keys."""
+    return start_populated_cluster([members(kvorum, name=f"m{number}") for number in range(3)])

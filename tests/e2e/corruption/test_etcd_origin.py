@@ -9,21 +9,21 @@ import pytest
 
 from kvorum.common.pb import etcdserverpb as pb
 from tests.e2e.corruption.clusters import (
-    MANY,
-    agree,
-    fill,
-    filled_cluster,
-    flip,
-    key,
-    refusal,
-    run_advice,
-    value,
-    write_index,
+    KEY_COUNT,
+    assert_same_data,
+    flip_bit_in_database,
+    flush_key_index,
+    make_key,
+    make_value,
+    put_test_keys,
+    run_suggested_command,
+    start_populated_cluster,
+    wait_for_fatal_error,
 )
-from tests.harness.binaries import Binaries
-from tests.harness.cluster import call
-from tests.harness.forked import run_tool
-from tests.harness.member import Member, MemberFactory
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.cluster import call_member
+from tests.harness.forked import run_cli_tool
+from tests.harness.member import MemberFactory, MemberProcess
 from tests.harness.rpc import (
     COMPACT,
     DELETE_RANGE,
@@ -32,15 +32,15 @@ from tests.harness.rpc import (
     RANGE,
     STATUS,
     TXN,
-    Client,
-    RpcFailed,
+    GrpcClient,
+    RpcFailedError,
 )
 from tests.harness.wait import wait_for
 
 
-def restore_for_etcd(source: Member, member: Member) -> None:
+def restore_only_database_into_etcd(source: MemberProcess, member: MemberProcess) -> None:
     """Give etcd only a database. Unlike that of a restore, its new log then looks complete."""
-    backup = str(source.folder / "backup.db")
+    backup = str(source.directory / "backup.db")
     save = ["kvorumctl", f"--endpoints={source.endpoint}", "snapshot", "save", backup]
     restore = ["kvorumutl", "snapshot", "restore", backup, f"--data-dir={member.data_dir}"]
     restore += [
@@ -48,106 +48,109 @@ def restore_for_etcd(source: Member, member: Member) -> None:
         f"--initial-cluster={member.name}={member.peer_url}",
         f"--initial-advertise-peer-urls={member.peer_url}",
     ]
-    assert run_tool(save, {}).code == run_tool([*restore, "--to-etcd"], {}).code == 0
-    restored = member.data_dir.rename(member.folder / "restored")
+    assert run_cli_tool(save, {}).code == run_cli_tool([*restore, "--to-etcd"], {}).code == 0
+    restored = member.data_dir.rename(member.directory / "restored")
     member.start().stop()
     shutil.copy(restored / "member/snap/db", member.snap_dir())
 
 
-def test_the_database_of_etcd_is_not_converted_twice(
-    members: MemberFactory, kvorum: Path, reference: Binaries
+def test_etcd_database_is_not_converted_twice(
+    members: MemberFactory, kvorum: Path, etcd35: EtcdBinaries
 ) -> None:
-    [member] = filled_cluster([members(reference.etcd)])
+    [member] = start_populated_cluster([members(etcd35.etcd)])
     member.stop()
     member.binary = kvorum
     member.flags.append("--snapshot-count=10")
-    with Client(member.start().endpoint) as client:
-        for number in range(MANY, 2 * MANY):
-            client.call(PUT, key=key(number))
+    with GrpcClient(member.start().endpoint) as client:
+        for number in range(KEY_COUNT, 2 * KEY_COUNT):
+            client.call(PUT, key=make_key(number))
     member.stop()
-    member.database().unlink()
-    agree([member.start()], 2 * MANY)
+    member.database_path().unlink()
+    assert_same_data([member.start()], 2 * KEY_COUNT)
 
 
-def test_a_rebuild_that_lacks_the_data_of_etcd_is_undone(
-    members: MemberFactory, kvorum: Path, reference: Binaries
+def test_rebuild_missing_etcd_data_is_rolled_back(
+    members: MemberFactory, kvorum: Path, etcd35: EtcdBinaries
 ) -> None:
     """Nothing in etcd's directory says that it was restored."""
-    [source], member = filled_cluster([members(kvorum)]), members(reference.etcd)
-    restore_for_etcd(source, member)
+    [source], member = start_populated_cluster([members(kvorum)]), members(etcd35.etcd)
+    restore_only_database_into_etcd(source, member)
     member.start().stop()
     member.binary = kvorum
-    write_index(member.start())
-    assert flip(member, value(7))
-    with pytest.raises(RpcFailed):
-        call(member, RANGE, key=key(7))
-    run_advice(refusal(member))
+    flush_key_index(member.start())
+    assert flip_bit_in_database(member, make_value(7))
+    with pytest.raises(RpcFailedError):
+        call_member(member, RANGE, key=make_key(7))
+    run_suggested_command(wait_for_fatal_error(member))
     assert "undid a rebuild" in member.log_text()
-    agree([member.start()], MANY - 1)
+    assert_same_data([member.start()], KEY_COUNT - 1)
 
 
-def create_if_missing(member: Member, content: bytes) -> None:
-    put = pb.RequestOp(request_put=pb.PutRequest(key=key(0), value=content))
-    call(member, TXN, compare=[pb.Compare(key=key(0), target="CREATE")], success=[put])
+def create_key_if_missing(member: MemberProcess, content: bytes) -> None:
+    put = pb.RequestOp(request_put=pb.PutRequest(key=make_key(0), value=content))
+    call_member(member, TXN, compare=[pb.Compare(key=make_key(0), target="CREATE")], success=[put])
 
 
 @pytest.mark.parametrize("is_overwritten", [False, True])
-def test_a_rebuild_with_the_right_revision_but_other_values_is_undone(
-    members: MemberFactory, kvorum: Path, reference: Binaries, is_overwritten: bool
+def test_rebuild_with_correct_revision_but_wrong_values_is_rolled_back(
+    members: MemberFactory, kvorum: Path, etcd35: EtcdBinaries, is_overwritten: bool
 ) -> None:
     """Without the backup's key, a transaction that had no effect takes its place."""
-    source, member = members(kvorum).start(), members(reference.etcd)
-    create_if_missing(source, b"original")
-    restore_for_etcd(source, member)
-    create_if_missing(member.start(), b"never written")
+    source, member = members(kvorum).start(), members(etcd35.etcd)
+    create_key_if_missing(source, b"original")
+    restore_only_database_into_etcd(source, member)
+    create_key_if_missing(member.start(), b"never written")
     if is_overwritten:
-        call(member, PUT, key=key(0))
+        call_member(member, PUT, key=make_key(0))
     member.stop()
     member.binary = kvorum
     member.start().stop()
-    member.database().unlink()
+    member.database_path().unlink()
     member.spawn()
-    assert "restore a backup" in refusal(member)
+    assert "restore a backup" in wait_for_fatal_error(member)
 
 
-def test_a_rebuild_reproduces_what_etcd_has_compacted(
-    members: MemberFactory, kvorum: Path, reference: Binaries
+def test_rebuild_reproduces_etcd_compaction(
+    members: MemberFactory, kvorum: Path, etcd35: EtcdBinaries
 ) -> None:
-    [member] = filled_cluster([members(reference.etcd)])
-    call(member, PUT, key=key(1))
-    deleted = call(member, DELETE_RANGE, key=key(2))
-    call(member, COMPACT, revision=deleted.header.revision, physical=True)
-    call(member, PUT, key=key(1), value=b"again")
+    [member] = start_populated_cluster([members(etcd35.etcd)])
+    call_member(member, PUT, key=make_key(1))
+    deleted = call_member(member, DELETE_RANGE, key=make_key(2))
+    call_member(member, COMPACT, revision=deleted.header.revision, physical=True)
+    call_member(member, PUT, key=make_key(1), value=b"again")
     member.stop()
     member.binary = kvorum
     member.start().stop()
-    member.database().unlink()
-    agree([member.start()], MANY - 1)
+    member.database_path().unlink()
+    assert_same_data([member.start()], KEY_COUNT - 1)
 
 
-def test_a_member_is_replaced_during_a_downgrade(three: list[Member]) -> None:
-    wait_for(lambda: call(three[0], STATUS).storageVersion == "3.7.0", "the cluster's version")
-    call(three[0], DOWNGRADE, action="ENABLE", version="3.6")
-    victim = three[2]
+def test_member_is_replaced_during_downgrade(three_members: list[MemberProcess]) -> None:
+    wait_for(
+        lambda: call_member(three_members[0], STATUS).storageVersion == "3.7.0",
+        "the cluster's version",
+    )
+    call_member(three_members[0], DOWNGRADE, action="ENABLE", version="3.6")
+    victim = three_members[2]
     victim.stop()
     shutil.rmtree(victim.wal_files()[0].parent)
     victim.start(timeout=60)
-    agree(three)
+    assert_same_data(three_members)
 
 
-def test_a_log_that_ends_before_the_takeover_is_not_replayed(
-    members: MemberFactory, kvorum: Path, reference: Binaries
+def test_wal_ending_before_migration_is_not_replayed(
+    members: MemberFactory, kvorum: Path, etcd35: EtcdBinaries
 ) -> None:
     """The rebuild would only be found wrong, and undone, after new writes have reached that
     index."""
-    member = members(reference.etcd).start()
+    member = members(etcd35.etcd).start()
     older = member.wal_files()[0].read_bytes()
-    with Client(member.endpoint) as client:
-        fill(client)
+    with GrpcClient(member.endpoint) as client:
+        put_test_keys(client)
     member.stop()
     member.binary = kvorum
     member.start().stop()
     member.wal_files()[0].write_bytes(older)
-    member.database().unlink()
+    member.database_path().unlink()
     member.spawn()
-    assert "To continue, restore a backup" in refusal(member)
+    assert "To continue, restore a backup" in wait_for_fatal_error(member)

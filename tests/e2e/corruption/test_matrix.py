@@ -6,14 +6,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.corruption.matrix.plan import Run, pairs, pairwise, possible_runs
-from tests.e2e.corruption.matrix.run import Outcome, perform
-from tests.harness.seeds import session_seed
+from tests.e2e.corruption.matrix.plan import (
+    CorruptionCase,
+    get_value_pairs,
+    list_valid_cases,
+    select_pairwise_cases,
+)
+from tests.e2e.corruption.matrix.run import RecoveryOutcome, run_case
+from tests.harness.seeds import get_session_seed
 
 
-def test_the_plan_covers_every_pair() -> None:
-    covered = set().union(*map(pairs, pairwise(session_seed())))
-    assert all(pairs(run) <= covered for run in possible_runs())
+def test_selected_cases_cover_every_pair() -> None:
+    covered = set().union(*map(get_value_pairs, select_pairwise_cases(get_session_seed())))
+    assert all(get_value_pairs(case) <= covered for case in list_valid_cases())
 
 
 @pytest.mark.parametrize(
@@ -23,5 +28,8 @@ def test_the_plan_covers_every_pair() -> None:
         "etcd,older-page,authRoles,follower,etcd,helper",
     ],
 )
-def test_a_member_repairs_itself(run: str, tmp_path: Path, new_etcd: Path) -> None:
-    assert perform(Run(*run.split(",")), 1, tmp_path, new_etcd) is Outcome.REPAIRED
+def test_member_repairs_itself(run: str, tmp_path: Path, etcd37_binary: Path) -> None:
+    assert (
+        run_case(CorruptionCase(*run.split(",")), 1, tmp_path, etcd37_binary)
+        is RecoveryOutcome.REPAIRED
+    )

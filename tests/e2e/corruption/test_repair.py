@@ -18,80 +18,82 @@ from typing import Any
 
 import pytest
 
-from kvorum.client import Client as Db
-from kvorum.common.errors import Code, DamagedRecord, DamagedResponse
-from kvorum.member.mvcc.revision import REV_KEY_LEN, rev_key
-from kvorum.member.server.repair.manifest import Manifest
+from kvorum.client import Client as KvorumClient
+from kvorum.common.errors import Code, CorruptRecord, CorruptResponseValue
+from kvorum.member.mvcc.revision import REV_KEY_LEN, encode_rev_key
+from kvorum.member.server.repair.manifest import DataDirManifest
 from tests.e2e.corruption.clusters import (
-    MANY,
-    agree,
-    fill,
-    flip,
-    single_member_with_lost_record,
-    value,
-    write_index,
+    KEY_COUNT,
+    assert_same_data,
+    flip_bit_in_database,
+    flush_key_index,
+    make_value,
+    put_test_keys,
+    start_member_with_lost_record,
 )
-from tests.harness.cluster import call, start_cluster
-from tests.harness.member import OURS, Member, MemberFactory
+from tests.harness.cluster import call_member, start_cluster
+from tests.harness.member import KVORUM_BINARY, MemberFactory, MemberProcess
 from tests.harness.rpc import (
     DELETE_RANGE,
     HASH_KV,
     MEMBER_LIST,
     PUT,
     RANGE,
-    Client,
-    Rpc,
-    RpcFailed,
+    GrpcClient,
+    RpcFailedError,
+    RpcMethod,
 )
-from tests.harness.seeds import new_random
+from tests.harness.seeds import make_rng
 from tests.harness.wait import wait_for
-from tests.harness.wal_damage import LogFile
+from tests.harness.wal_damage import WalSegmentEditor
 
 
-def test_other_members_replace_what_the_disk_has_changed(three: list[Member]) -> None:
-    damaged = three[2]
+def test_corrupt_records_are_repaired_from_peers(three_members: list[MemberProcess]) -> None:
+    victim = three_members[2]
     # What follows the index is read at the start, and the rest when a client needs it.
-    damaged.stop()
-    assert flip(damaged, value(7))
-    assert flip(damaged, value(30))
+    victim.stop()
+    assert flip_bit_in_database(victim, make_value(7))
+    assert flip_bit_in_database(victim, make_value(30))
     # The key of a revision, so that its record cannot be found.
-    assert flip(damaged, (20).to_bytes(8, "big") + b"_" + bytes(8))
-    damaged.start()
-    with Client(damaged.endpoint) as client:
-        for number in range(MANY):
-            [found] = client.call(RANGE, key=b"k%03d" % number, serializable=True).kvs
-            assert found.value == value(number)
-    agree(three)
+    assert flip_bit_in_database(victim, (20).to_bytes(8, "big") + b"_" + bytes(8))
+    victim.start()
+    with GrpcClient(victim.endpoint) as client:
+        for number in range(KEY_COUNT):
+            [kv] = client.call(RANGE, key=b"k%03d" % number, serializable=True).kvs
+            assert kv.value == make_value(number)
+    assert_same_data(three_members)
 
 
-def test_a_watch_receives_what_is_repaired_meanwhile(three: list[Member]) -> None:
-    damaged = three[2]
-    call(damaged, PUT, key=b"last")  # a start reads the last record
-    write_index(damaged)
-    damaged.stop()
-    for number in range(1, MANY, 2):
-        assert flip(damaged, value(number))
-    damaged.start()
-    with Db(damaged.endpoint) as db:
+def test_watch_receives_repaired_records(three_members: list[MemberProcess]) -> None:
+    victim = three_members[2]
+    call_member(victim, PUT, key=b"last")  # a start reads the last record
+    flush_key_index(victim)
+    victim.stop()
+    for number in range(1, KEY_COUNT, 2):
+        assert flip_bit_in_database(victim, make_value(number))
+    victim.start()
+    with KvorumClient(victim.endpoint) as db:
         db.put("new", "")  # in memory, while the rest is on disk
         with db.watch(prefix="k", after=2) as changes:
-            entries = [changes.wait(10).entry for _ in range(1, MANY)]
-    assert [one.value for one in entries if one] == [value(number) for number in range(1, MANY)]
-    assert b"\nkvorum_damaged_records_repaired_total 30\n" in damaged.http("/metrics")[1]
-    doctor = [OURS.with_name("kvorumctl"), f"--endpoints={damaged.endpoint}", "doctor"]
-    shown = subprocess.run(doctor, capture_output=True, text=True, check=False).stdout
-    assert "m2's disk damages data. 30 records were repaired" in " ".join(shown.split()), shown
+            entries = [changes.wait(10).entry for _ in range(1, KEY_COUNT)]
+    assert [entry.value for entry in entries if entry] == [
+        make_value(number) for number in range(1, KEY_COUNT)
+    ]
+    assert b"\nkvorum_damaged_records_repaired_total 30\n" in victim.http_get("/metrics")[1]
+    doctor = [KVORUM_BINARY.with_name("kvorumctl"), f"--endpoints={victim.endpoint}", "doctor"]
+    output = subprocess.run(doctor, capture_output=True, text=True, check=False).stdout
+    assert "m2's disk damages data. 30 records were repaired" in " ".join(output.split()), output
 
 
-def zeros(path: Path) -> None:
+def zero_file(path: Path) -> None:
     path.write_bytes(bytes(path.stat().st_size))
 
 
-def half(path: Path) -> None:
+def truncate_to_half(path: Path) -> None:
     os.truncate(path, path.stat().st_size // 2)
 
 
-def noise(path: Path) -> None:
+def flip_bit_in_each_page(path: Path) -> None:
     """Flip a bit in each page, also in LMDB's own data."""
     data = bytearray(path.read_bytes())
     for page in range(8192, len(data), 4096):
@@ -99,203 +101,213 @@ def noise(path: Path) -> None:
     path.write_bytes(data)
 
 
-@pytest.mark.parametrize("damage", [Path.unlink, zeros, half, noise])
-def test_a_lost_database_is_fetched(three: list[Member], damage: Callable[[Path], None]) -> None:
-    damaged = three[2]
-    damaged.stop()
-    with Client(three[0].endpoint) as client:
+@pytest.mark.parametrize(
+    "corrupt", [Path.unlink, zero_file, truncate_to_half, flip_bit_in_each_page]
+)
+def test_lost_database_is_fetched_from_peer(
+    three_members: list[MemberProcess], corrupt: Callable[[Path], None]
+) -> None:
+    victim = three_members[2]
+    victim.stop()
+    with GrpcClient(three_members[0].endpoint) as client:
         client.call(PUT, key=b"later", value=b"")  # so that the log is behind, too
-    damage(damaged.database())
-    damaged.start()
-    agree(three)
-    damaged.stop()
-    damaged.start()
-    agree(three)
+    corrupt(victim.database_path())
+    victim.start()
+    assert_same_data(three_members)
+    victim.stop()
+    victim.start()
+    assert_same_data(three_members)
 
 
-def changed_value(path: Path) -> None:
+def corrupt_last_value(path: Path) -> None:
     data = path.read_bytes()
-    assert value(MANY - 1) in data
-    path.write_bytes(data.replace(value(MANY - 1), b"!" + value(MANY - 1)[1:]))
+    assert make_value(KEY_COUNT - 1) in data
+    path.write_bytes(data.replace(make_value(KEY_COUNT - 1), b"!" + make_value(KEY_COUNT - 1)[1:]))
 
 
-def answers(port: int) -> bool:
+def is_port_listening(port: int) -> bool:
     with suppress(ConnectionRefusedError), closing(create_connection(("127.0.0.1", port))):
         return True
     return False
 
 
-@pytest.mark.parametrize("damage", [half, changed_value])
-def test_nothing_is_taken_from_a_member_that_is_behind(
-    members: MemberFactory, kvorum: Path, damage: Callable[[Path], None]
+@pytest.mark.parametrize("corrupt", [truncate_to_half, corrupt_last_value])
+def test_repair_does_not_use_lagging_member(
+    members: MemberFactory, kvorum: Path, corrupt: Callable[[Path], None]
 ) -> None:
-    late, other, damaged = made = [
+    lagging, other, victim = cluster = [
         members(kvorum, name=f"m{number}", flags=["--snapshot-count=10"]) for number in range(3)
     ]
-    start_cluster(made)
-    late.stop()
-    with Client(other.endpoint) as client:
-        fill(client)
-    with Client(damaged.endpoint) as client:
+    start_cluster(cluster)
+    lagging.stop()
+    with GrpcClient(other.endpoint) as client:
+        put_test_keys(client)
+    with GrpcClient(victim.endpoint) as client:
         client.call(RANGE, key=b"k")  # linearizable, so that all is applied
-    damaged.stop()
+    victim.stop()
     other.stop()
-    damage(damaged.database())
-    late.spawn()
-    wait_for(lambda: answers(late.peer_port), "the late member")
-    damaged.start()
+    corrupt(victim.database_path())
+    lagging.spawn()
+    wait_for(lambda: is_port_listening(lagging.peer_port), "the late member")
+    victim.start()
     other.start()
-    agree(made)
+    assert_same_data(cluster)
 
 
-def last_segment(member: Member) -> Path:
+def get_last_wal_segment(member: MemberProcess) -> Path:
     return member.wal_files()[-1]
 
 
-def flipped_entry(member: Member) -> None:
-    log = LogFile(last_segment(member), new_random())
-    log.flip(log.entries()[30].end - 16)
+def flip_bit_in_wal_entry(member: MemberProcess) -> None:
+    log = WalSegmentEditor(get_last_wal_segment(member), make_rng())
+    log.flip_bit(log.get_entry_frames()[30].end - 16)
 
 
-def no_log(member: Member) -> None:
+def delete_wal(member: MemberProcess) -> None:
     for path in member.wal_files():
         path.unlink()
 
 
-def short_log(member: Member) -> None:
+def truncate_wal(member: MemberProcess) -> None:
     """Whole entries are missing at its end, as if they had never been written."""
-    log = LogFile(last_segment(member), new_random())
-    log.cut(log.entries()[40].start)
+    log = WalSegmentEditor(get_last_wal_segment(member), make_rng())
+    log.truncate(log.get_entry_frames()[40].start)
 
 
-def other_type(member: Member) -> None:
+def change_wal_record_type(member: MemberProcess) -> None:
     """The checksum does not cover the type of a record: the last entry becomes a hard state."""
-    log = LogFile(last_segment(member), new_random())
-    place = log.entries()[-1].start + 9
+    log = WalSegmentEditor(get_last_wal_segment(member), make_rng())
+    offset = log.get_entry_frames()[-1].start + 9
     with log.path.open("r+b") as file:
-        file.seek(place)
+        file.seek(offset)
         assert file.read(1) == b"\x02"
-        log.write(place, b"\x03")
+        log.write(offset, b"\x03")
 
 
-def half_a_log(member: Member) -> None:
+def truncate_wal_and_delete_database(member: MemberProcess) -> None:
     """Without the database, only the other members know that something is missing."""
-    short_log(member)
-    member.database().unlink()
+    truncate_wal(member)
+    member.database_path().unlink()
 
 
-def empty_log(member: Member) -> None:
+def empty_wal_and_delete_database(member: MemberProcess) -> None:
     """This looks like a first start that was interrupted."""
-    log = LogFile(last_segment(member), new_random())
-    log.cut(log.entries()[0].start)
-    member.database().unlink()
+    log = WalSegmentEditor(get_last_wal_segment(member), make_rng())
+    log.truncate(log.get_entry_frames()[0].start)
+    member.database_path().unlink()
 
 
-@pytest.mark.parametrize("damage", [half_a_log, empty_log])
-def test_a_fetched_database_makes_up_for_lost_entries(
-    three: list[Member], damage: Callable[[Member], None]
+@pytest.mark.parametrize(
+    "corrupt", [truncate_wal_and_delete_database, empty_wal_and_delete_database]
+)
+def test_fetched_database_covers_lost_wal_entries(
+    three_members: list[MemberProcess], corrupt: Callable[[MemberProcess], None]
 ) -> None:
-    damaged = three[2]
-    damaged.stop()
-    damage(damaged)
-    damaged.start()
-    agree(three)
+    victim = three_members[2]
+    victim.stop()
+    corrupt(victim)
+    victim.start()
+    assert_same_data(three_members)
 
 
-@pytest.mark.parametrize("damage", [flipped_entry, no_log, short_log, other_type])
-def test_a_member_that_has_lost_its_log_joins_again(
-    three: list[Member], damage: Callable[[Member], None]
+@pytest.mark.parametrize(
+    "corrupt", [flip_bit_in_wal_entry, delete_wal, truncate_wal, change_wal_record_type]
+)
+def test_member_with_lost_wal_rejoins(
+    three_members: list[MemberProcess], corrupt: Callable[[MemberProcess], None]
 ) -> None:
     """Under another id, because nobody knows what it has forgotten."""
-    damaged = three[2]
-    with Client(three[0].endpoint) as client:
-        former = {one.ID for one in client.call(MEMBER_LIST).members}
-    damaged.stop()
-    damage(damaged)
-    damaged.start()
-    with Client(three[0].endpoint) as client:
+    victim = three_members[2]
+    with GrpcClient(three_members[0].endpoint) as client:
+        old_ids = {member.ID for member in client.call(MEMBER_LIST).members}
+    victim.stop()
+    corrupt(victim)
+    victim.start()
+    with GrpcClient(three_members[0].endpoint) as client:
 
-        def is_voter() -> bool:
+        def has_three_voters() -> bool:
             members = client.call(MEMBER_LIST).members
-            return len(members) == 3 and not any(one.isLearner for one in members)
+            return len(members) == 3 and not any(member.isLearner for member in members)
 
-        wait_for(is_voter, "three voters")
-        assert len(former & {one.ID for one in client.call(MEMBER_LIST).members}) == 2
-    agree(three)
+        wait_for(has_three_voters, "three voters")
+        assert len(old_ids & {member.ID for member in client.call(MEMBER_LIST).members}) == 2
+    assert_same_data(three_members)
 
 
-def test_a_member_alone_builds_its_database_from_the_log(
-    members: MemberFactory, kvorum: Path
-) -> None:
+def test_single_member_rebuilds_database_from_wal(members: MemberFactory, kvorum: Path) -> None:
     member = members(kvorum).start()
-    with Client(member.endpoint) as client:
-        fill(client)
+    with GrpcClient(member.endpoint) as client:
+        put_test_keys(client)
     member.stop()
-    noise(member.database())
+    flip_bit_in_each_page(member.database_path())
     member.start()
-    agree([member])
+    assert_same_data([member])
 
 
-def test_a_member_alone_names_its_loss_and_serves_the_rest(
+def test_single_member_reports_lost_record_and_serves_other_keys(
     members: MemberFactory, kvorum: Path
 ) -> None:
-    member = single_member_with_lost_record(members(kvorum), 7)
-    with Client(member.endpoint) as client:
-        assert lost(client, RANGE, key=b"k007")
+    member = start_member_with_lost_record(members(kvorum), 7)
+    with GrpcClient(member.endpoint) as client:
+        assert fails_with_data_loss(client, RANGE, key=b"k007")
         # The rest is served, and the change itself does not need the former value.
-        assert len(client.call(RANGE, key=b"k008", range_end=b"l").kvs) == MANY - 8
-        with pytest.raises(RpcFailed, match=DamagedResponse.message):
+        assert len(client.call(RANGE, key=b"k008", range_end=b"l").kvs) == KEY_COUNT - 8
+        with pytest.raises(RpcFailedError, match=CorruptResponseValue.message):
             client.call(PUT, key=b"k007", value=b"new", prev_kv=True)
         assert client.call(RANGE, key=b"k007").kvs[0].value == b"new"
-        assert client.call(DELETE_RANGE, key=b"k", range_end=b"l").deleted == MANY
+        assert client.call(DELETE_RANGE, key=b"k", range_end=b"l").deleted == KEY_COUNT
 
 
-def lost(client: Client, rpc: Rpc, **fields: Any) -> bool:
-    reply = client.raw(rpc.path, rpc.request(**fields).SerializeToString())
-    return (reply.code, reply.details) == (Code.DATA_LOSS.name, DamagedRecord.message)
+def fails_with_data_loss(client: GrpcClient, rpc: RpcMethod, **fields: Any) -> bool:
+    reply = client.call_raw(rpc.path, rpc.request(**fields).SerializeToString())
+    return (reply.code, reply.details) == (Code.DATA_LOSS.name, CorruptRecord.message)
 
 
-def test_a_database_is_closed_if_its_receiver_leaves(members: MemberFactory, kvorum: Path) -> None:
+def test_read_transaction_closes_when_database_receiver_disconnects(
+    members: MemberFactory, kvorum: Path
+) -> None:
     member = members(kvorum).start()
-    with Client(member.endpoint) as client:
+    with GrpcClient(member.endpoint) as client:
         for number in range(30):
-            found = client.call(PUT, key=b"%d" % number, value=os.urandom(1 << 20))
+            response = client.call(PUT, key=b"%d" % number, value=os.urandom(1 << 20))
 
-    def readers() -> bytes:
-        lines = member.http("/metrics")[1].splitlines()
-        return next(x for x in lines if x.startswith(b"etcd_mvcc_db_open_read_transactions "))
+    def get_open_readers_metric() -> bytes:
+        lines = member.http_get("/metrics")[1].splitlines()
+        return next(
+            line for line in lines if line.startswith(b"etcd_mvcc_db_open_read_transactions ")
+        )
 
-    idle = readers()
+    idle = get_open_readers_metric()
     with create_connection(("127.0.0.1", member.peer_port)) as receiver:
         receiver.sendall(
             b"GET /kvorum/database HTTP/1.1\r\nHost: localhost\r\nX-Etcd-Cluster-ID: %x\r\n\r\n"
-            % found.header.cluster_id
+            % response.header.cluster_id
         )
         assert receiver.recv(100).startswith(b"HTTP/1.1 200")
-        wait_for(lambda: readers() != idle, "a read transaction")
-    wait_for(lambda: readers() == idle, "the end of the read transaction")
+        wait_for(lambda: get_open_readers_metric() != idle, "a read transaction")
+    wait_for(lambda: get_open_readers_metric() == idle, "the end of the read transaction")
 
 
-def test_nobody_can_replace_a_member_that_runs(three: list[Member]) -> None:
+def test_running_member_cannot_be_replaced(three_members: list[MemberProcess]) -> None:
     """Nor read anything without knowing the cluster, as a web page could try."""
-    with Client(three[1].endpoint) as client:
-        own = client.call(MEMBER_LIST).header.member_id
-    body = json.dumps({"id": own, "peer_urls": [three[1].peer_url]})
+    with GrpcClient(three_members[1].endpoint) as client:
+        member_id = client.call(MEMBER_LIST).header.member_id
+    body = json.dumps({"id": member_id, "peer_urls": [three_members[1].peer_url]})
 
-    def ask(method: str, path: str, headers: dict[str, str]) -> tuple[int, bytes]:
-        connection = HTTPConnection("127.0.0.1", three[0].peer_port, timeout=10)
+    def send_peer_request(method: str, path: str, headers: dict[str, str]) -> tuple[int, bytes]:
+        connection = HTTPConnection("127.0.0.1", three_members[0].peer_port, timeout=10)
         with closing(connection):
             connection.request(method, path, body if method == "POST" else None, headers)
             reply = connection.getresponse()
             return reply.status, reply.read()
 
-    with Client(three[0].endpoint) as client:
-        cluster = {"X-Etcd-Cluster-ID": f"{client.call(MEMBER_LIST).header.cluster_id:x}"}
-        assert ask("POST", "/kvorum/rejoin", {})[0] == 412
-        assert ask("GET", "/kvorum/database", {})[0] == 412
-        assert ask("POST", "/kvorum/records", {})[0] == 412
-        status, why = ask("POST", "/kvorum/rejoin", cluster)
-        assert (status, b"is running" in why) == (503, True)
+    with GrpcClient(three_members[0].endpoint) as client:
+        cluster_header = {"X-Etcd-Cluster-ID": f"{client.call(MEMBER_LIST).header.cluster_id:x}"}
+        assert send_peer_request("POST", "/kvorum/rejoin", {})[0] == 412
+        assert send_peer_request("GET", "/kvorum/database", {})[0] == 412
+        assert send_peer_request("POST", "/kvorum/records", {})[0] == 412
+        status, reason = send_peer_request("POST", "/kvorum/rejoin", cluster_header)
+        assert (status, b"is running" in reason) == (503, True)
         assert len(client.call(MEMBER_LIST).members) == 3
 
 
@@ -304,21 +316,21 @@ def test_nobody_can_replace_a_member_that_runs(three: list[Member]) -> None:
     [(REV_KEY_LEN + 2, 30), (REV_KEY_LEN, 30 ^ 1 << 56), (REV_KEY_LEN, 30 ^ 16)],
     ids=["longer", "out of order", "of another record"],
 )
-def test_a_record_whose_revision_has_changed_is_repaired(
-    three: list[Member], length: int, revision: int
+def test_record_with_corrupt_revision_is_repaired(
+    three_members: list[MemberProcess], length: int, revision: int
 ) -> None:
     """Looking up the record, or asking other members for it, would never end."""
-    victim = three[2]
+    victim = three_members[2]
     victim.stop()
-    Manifest(victim.data_dir / "member").update(log_is_complete=False)
-    write_index(victim.start())
-    with victim.database().open("r+b") as file:
+    DataDirManifest(victim.data_dir / "member").update(log_is_complete=False)
+    flush_key_index(victim.start())
+    with victim.database_path().open("r+b") as file:
         # In LMDB, the length of a key directly precedes it.
-        node = REV_KEY_LEN.to_bytes(2, sys.byteorder) + rev_key(30, 0)
-        changed = length.to_bytes(2, sys.byteorder) + rev_key(revision, 0)
-        for found in re.finditer(re.escape(node), file.read()):
-            os.pwrite(file.fileno(), changed, found.start())
-    with suppress(RpcFailed):
-        call(victim, HASH_KV)
+        node = REV_KEY_LEN.to_bytes(2, sys.byteorder) + encode_rev_key(30, 0)
+        changed = length.to_bytes(2, sys.byteorder) + encode_rev_key(revision, 0)
+        for match in re.finditer(re.escape(node), file.read()):
+            os.pwrite(file.fileno(), changed, match.start())
+    with suppress(RpcFailedError):
+        call_member(victim, HASH_KV)
     wait_for(lambda: "replaced the damaged database" in victim.log_text(), "the repair")
-    agree(three)
+    assert_same_data(three_members)

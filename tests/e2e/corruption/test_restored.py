@@ -7,193 +7,212 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.corruption.clusters import MANY, agree, filled_cluster, key, refusal, run_advice
-from tests.harness.cluster import call, initial_cluster, leader_first, move_leader, start_all
-from tests.harness.forked import run_tool
-from tests.harness.member import Member, MemberFactory
+from tests.e2e.corruption.clusters import (
+    KEY_COUNT,
+    assert_same_data,
+    make_key,
+    run_suggested_command,
+    start_populated_cluster,
+    wait_for_fatal_error,
+)
+from tests.harness.cluster import (
+    call_member,
+    format_initial_cluster,
+    move_leader,
+    sort_leader_first,
+    start_members,
+)
+from tests.harness.forked import run_cli_tool
+from tests.harness.member import MemberFactory, MemberProcess
 from tests.harness.rpc import PUT, RANGE, STATUS
 from tests.harness.wait import wait_for
-from tests.harness.wal_damage import copy_folder
+from tests.harness.wal_damage import copy_sparse_directory
 
 
-def restore_all(cluster: list[Member], abandoned_writes: int, *, but: Member | None = None) -> None:
+def back_up_and_restore_cluster(
+    cluster: list[MemberProcess], abandoned_writes: int, *, skip: MemberProcess | None = None
+) -> None:
     """Restore the members with their usual flags. Their former directories become ``former``.
-    The member ``but`` is suspended instead."""
-    backup = str(cluster[0].folder / "backup.db")
+    The member ``skip`` is suspended instead."""
+    backup = str(cluster[0].directory / "backup.db")
     save = ["kvorumctl", f"--endpoints={cluster[0].endpoint}", "snapshot", "save", backup]
-    assert run_tool(save, {}).code == 0
+    assert run_cli_tool(save, {}).code == 0
     for _ in range(abandoned_writes):
-        call(cluster[0], PUT, key=b"abandoned")
-    peers = initial_cluster(cluster)
-    if but is not None:
-        but.pause()
+        call_member(cluster[0], PUT, key=b"abandoned")
+    peers = format_initial_cluster(cluster)
+    if skip is not None:
+        skip.pause()
     for member in cluster:
-        if member is but:
+        if member is skip:
             continue
         member.stop()
-        member.data_dir.rename(member.folder / "former")
+        member.data_dir.rename(member.directory / "former")
         flags = [
             f"--data-dir={member.data_dir}",
             f"--name={member.name}",
             f"--initial-cluster={peers}",
             f"--initial-advertise-peer-urls={member.peer_url}",
         ]
-        assert run_tool(["kvorumutl", "snapshot", "restore", backup, *flags], {}).code == 0
+        assert run_cli_tool(["kvorumutl", "snapshot", "restore", backup, *flags], {}).code == 0
 
 
-def raise_term(cluster: list[Member]) -> None:
+def advance_raft_term(cluster: list[MemberProcess]) -> None:
     for member in cluster * 2:
-        call(member, PUT, key=b"padding")
+        call_member(member, PUT, key=b"padding")
         move_leader(cluster, member)
-    agree(cluster)
+    assert_same_data(cluster)
 
 
-def test_a_member_from_before_the_restore_does_not_take_part(three: list[Member]) -> None:
-    restore_all(three, 10)
-    start_all(three)
-    call(three[0], PUT, key=key(MANY))
-    agree(three, MANY + 1)
-    victim = three[2]
+def test_member_with_pre_restore_data_dir_is_rejected(three_members: list[MemberProcess]) -> None:
+    back_up_and_restore_cluster(three_members, 10)
+    start_members(three_members)
+    call_member(three_members[0], PUT, key=make_key(KEY_COUNT))
+    assert_same_data(three_members, KEY_COUNT + 1)
+    victim = three_members[2]
     victim.stop()
     shutil.rmtree(victim.data_dir)
-    (victim.folder / "former").rename(victim.data_dir)
+    (victim.directory / "former").rename(victim.data_dir)
     victim.spawn()
-    assert "has files from before that" in refusal(victim)
+    assert "has files from before that" in wait_for_fatal_error(victim)
     shutil.rmtree(victim.data_dir)
     victim.flags.append("--initial-cluster-state=existing")
     victim.start(timeout=60)
-    agree(three, MANY + 1)
+    assert_same_data(three_members, KEY_COUNT + 1)
 
 
-@pytest.mark.parametrize(("file", "later_writes"), [("log", 5), ("database", 2 * MANY)])
-def test_one_file_from_before_the_restore_is_refused(
+@pytest.mark.parametrize(("file", "later_writes"), [("log", 5), ("database", 2 * KEY_COUNT)])
+def test_single_pre_restore_file_is_rejected(
     members: MemberFactory, kvorum: Path, file: str, later_writes: int
 ) -> None:
     """In both cases, the log is longer than the database, as after a crash."""
-    [member] = filled_cluster([members(kvorum)])
-    restore_all([member], 10)
+    [member] = start_populated_cluster([members(kvorum)])
+    back_up_and_restore_cluster([member], 10)
     member.start()
     for _ in range(later_writes):
-        call(member, PUT, key=b"later")
+        call_member(member, PUT, key=b"later")
     member.stop()
-    path = member.database() if file == "database" else member.wal_files()[0]
-    shutil.copy(member.folder / "former" / path.relative_to(member.data_dir), path)
+    path = member.database_path() if file == "database" else member.wal_files()[0]
+    shutil.copy(member.directory / "former" / path.relative_to(member.data_dir), path)
     member.spawn()
-    explanation = refusal(member)
-    assert "is not the one that the database has applied" in explanation
-    assert "To continue, restore a backup" in explanation
+    message = wait_for_fatal_error(member)
+    assert "is not the one that the database has applied" in message
+    assert "To continue, restore a backup" in message
 
 
-def test_the_former_log_is_not_replayed_on_a_backup(members: MemberFactory, kvorum: Path) -> None:
+def test_pre_restore_wal_is_not_replayed_onto_backup(members: MemberFactory, kvorum: Path) -> None:
     """This is also what a restore without the member's --wal-dir leads to."""
-    [member] = filled_cluster([members(kvorum)])
-    restore_all([member], 10)
+    [member] = start_populated_cluster([members(kvorum)])
+    back_up_and_restore_cluster([member], 10)
     [log] = member.wal_files()
-    shutil.copy(member.folder / "former" / log.relative_to(member.data_dir), log)
+    shutil.copy(member.directory / "former" / log.relative_to(member.data_dir), log)
     member.spawn()
-    assert "the log is from before that" in refusal(member)
+    assert "the log is from before that" in wait_for_fatal_error(member)
 
 
 @pytest.mark.parametrize("can_rebuild", [True, False])
-def test_the_former_log_does_not_continue_a_fetched_database(
-    three: list[Member], can_rebuild: bool
+def test_pre_restore_wal_is_not_used_with_fetched_database(
+    three_members: list[MemberProcess], can_rebuild: bool
 ) -> None:
     """The former log is longer and has a higher term, so it would win an election."""
-    raise_term(three)
-    restore_all(three, 10)
-    start_all(three)
-    call(three[0], PUT, key=b"abandoned", value=b"acknowledged")
-    agree(three)
-    *others, victim = leader_first(three)
+    advance_raft_term(three_members)
+    back_up_and_restore_cluster(three_members, 10)
+    start_members(three_members)
+    call_member(three_members[0], PUT, key=b"abandoned", value=b"acknowledged")
+    assert_same_data(three_members)
+    *others, victim = sort_leader_first(three_members)
     victim.stop()
-    copy_folder(victim.folder / "former", victim.data_dir)
-    victim.database().unlink()
+    copy_sparse_directory(victim.directory / "former", victim.data_dir)
+    victim.database_path().unlink()
     if not can_rebuild:
         (victim.data_dir / "member" / "manifest").unlink()
     victim.spawn()
     reason = "has files from before that" if can_rebuild else "No other member could help"
-    assert reason in refusal(victim)
+    assert reason in wait_for_fatal_error(victim)
     for member in others:
-        assert call(member, RANGE, key=b"abandoned").kvs[0].value == b"acknowledged"
+        assert call_member(member, RANGE, key=b"abandoned").kvs[0].value == b"acknowledged"
 
 
-def test_the_former_manifest_does_not_allow_a_rebuild(members: MemberFactory, kvorum: Path) -> None:
-    [member] = filled_cluster([members(kvorum)])
-    restore_all([member], 0)
+def test_pre_restore_manifest_does_not_allow_rebuild(members: MemberFactory, kvorum: Path) -> None:
+    [member] = start_populated_cluster([members(kvorum)])
+    back_up_and_restore_cluster([member], 0)
     member.start().stop()
-    shutil.copy(member.folder / "former/member/manifest", member.data_dir / "member/manifest")
-    member.database().unlink()
+    shutil.copy(member.directory / "former/member/manifest", member.data_dir / "member/manifest")
+    member.database_path().unlink()
     member.spawn()
-    run_advice(refusal(member).replace("BACKUP", str(member.folder / "backup.db")))
-    agree([member.start()])
+    run_suggested_command(
+        wait_for_fatal_error(member).replace("BACKUP", str(member.directory / "backup.db"))
+    )
+    assert_same_data([member.start()])
 
 
-def test_the_former_database_is_not_taken_for_a_truncated_log(
+def test_pre_restore_database_is_not_mistaken_for_truncated_wal(
     members: MemberFactory, kvorum: Path
 ) -> None:
     """The advice for that would undo the restore, and claim to lose only the last 100 ms."""
-    [member] = filled_cluster([members(kvorum)])
-    restore_all([member], 10)
-    call(member.start(), PUT, key=b"later")
+    [member] = start_populated_cluster([members(kvorum)])
+    back_up_and_restore_cluster([member], 10)
+    call_member(member.start(), PUT, key=b"later")
     member.stop()
-    shutil.copy(member.folder / "former/member/snap/kvorum.mdb", member.database())
+    shutil.copy(member.directory / "former/member/snap/kvorum.mdb", member.database_path())
     member.spawn()
-    assert "began with different requests" in refusal(member)
+    assert "began with different requests" in wait_for_fatal_error(member)
 
 
-def test_a_former_member_does_not_win_the_first_election(three: list[Member]) -> None:
-    former, *restored = leader_first(three)
-    restore_all([*restored, former], 10)
-    copy_folder(former.folder / "former", former.data_dir)
+def test_pre_restore_member_does_not_win_first_election(three_members: list[MemberProcess]) -> None:
+    stale, *restored = sort_leader_first(three_members)
+    back_up_and_restore_cluster([*restored, stale], 10)
+    copy_sparse_directory(stale.directory / "former", stale.data_dir)
     restored[0].clear_log()
     restored[0].spawn()
     wait_for(lambda: "serving peer traffic" in restored[0].log_text(), "the first start")
-    former.spawn()
-    assert "has files from before that" in refusal(former)
+    stale.spawn()
+    assert "has files from before that" in wait_for_fatal_error(stale)
     restored[1].start()
-    assert not call(restored[1], RANGE, key=b"abandoned").kvs
+    assert not call_member(restored[1], RANGE, key=b"abandoned").kvs
 
 
-def test_a_member_that_was_unreachable_during_the_restore_is_kept_out(three: list[Member]) -> None:
-    raise_term(three)
-    leader, follower, former = leader_first(three)
-    restore_all([follower, leader, former], 10, but=former)
-    start_all([leader, follower])
-    revision = call(leader, PUT, key=b"later").header.revision
-    former.resume()
+def test_member_unreachable_during_restore_is_rejected(three_members: list[MemberProcess]) -> None:
+    advance_raft_term(three_members)
+    leader, follower, stale = sort_leader_first(three_members)
+    back_up_and_restore_cluster([follower, leader, stale], 10, skip=stale)
+    start_members([leader, follower])
+    revision = call_member(leader, PUT, key=b"later").header.revision
+    stale.resume()
     wait_for(lambda: "a member with another history" in leader.log_text(), "the rejection")
-    wait_for(lambda: "is starting a new election" in former.log_text()[-20_000:], "a campaign")
-    assert call(leader, STATUS).header.revision == revision
-    assert call(leader, STATUS).raftTerm < call(former, STATUS).raftTerm
+    wait_for(lambda: "is starting a new election" in stale.log_text()[-20_000:], "a campaign")
+    assert call_member(leader, STATUS).header.revision == revision
+    assert call_member(leader, STATUS).raftTerm < call_member(stale, STATUS).raftTerm
 
 
-def test_a_member_that_has_started_empty_is_no_source(three: list[Member]) -> None:
+def test_member_started_without_data_is_not_repair_source(
+    three_members: list[MemberProcess],
+) -> None:
     """Its log begins with the same entries as that of a restore."""
-    damaged, empty, _ = three
-    restore_all(three, 0)
-    start_all(three)
-    for member in three:
+    victim, empty, _ = three_members
+    back_up_and_restore_cluster(three_members, 0)
+    start_members(three_members)
+    for member in three_members:
         member.stop()
     shutil.rmtree(empty.data_dir)
-    damaged.database().unlink()
+    victim.database_path().unlink()
     empty.spawn()
-    damaged.spawn()
-    wait_for(lambda: "it has never had a leader" in damaged.log_text(), "the refusal")
-    assert "replaced the damaged database" not in damaged.log_text()
+    victim.spawn()
+    wait_for(lambda: "it has never had a leader" in victim.log_text(), "the refusal")
+    assert "replaced the damaged database" not in victim.log_text()
 
 
-def test_a_member_that_has_started_empty_does_not_stop_the_restored_ones(
-    three: list[Member],
+def test_member_started_without_data_does_not_stop_restored_members(
+    three_members: list[MemberProcess],
 ) -> None:
-    empty, *healthy = three
-    restore_all(three, 0)
-    start_all(three)
-    for member in three:
+    empty, *healthy = three_members
+    back_up_and_restore_cluster(three_members, 0)
+    start_members(three_members)
+    for member in three_members:
         member.stop()
     shutil.rmtree(empty.data_dir)
     empty.clear_log()
     empty.spawn()
     wait_for(lambda: "serving peer traffic" in empty.log_text(), "the empty member")
-    start_all(healthy)
-    assert "--initial-cluster-state=existing" in refusal(empty)
-    agree(healthy)
+    start_members(healthy)
+    assert "--initial-cluster-state=existing" in wait_for_fatal_error(empty)
+    assert_same_data(healthy)

@@ -21,40 +21,40 @@ from kvorum.member.backend import Backend, pages
 from kvorum.member.membership import ClusterMember
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.repair import scrub_subprocess
-from kvorum.member.server.repair.manifest import Fault, Manifest
-from kvorum.member.server.repair.rejoin import ClusterView, prepare_to_join
+from kvorum.member.server.repair.manifest import DataDirManifest, StorageFault
+from kvorum.member.server.repair.rejoin import ClusterView, prepare_to_rejoin
 from kvorum.member.server.repair.startup_check import undo_unfinished_rebuild
 from tests.e2e.corruption.clusters import (
-    MANY,
-    PAGE,
-    agree,
-    fill,
-    filled_cluster,
-    flip,
-    if_value,
-    key,
-    overwrite,
-    pages_with,
-    refusal,
-    run_advice,
-    single_member_with_lost_record,
-    value,
-    write_index,
+    KEY_COUNT,
+    PAGE_BYTES,
+    assert_same_data,
+    find_pages_containing,
+    flip_bit_in_database,
+    flush_key_index,
+    make_cas_txn,
+    make_key,
+    make_value,
+    overwrite_database_bytes,
+    put_test_keys,
+    run_suggested_command,
+    start_member_with_lost_record,
+    start_populated_cluster,
+    wait_for_fatal_error,
 )
-from tests.harness.binaries import Binaries
+from tests.harness.binaries import EtcdBinaries
 from tests.harness.cluster import (
-    call,
-    initial_cluster,
-    join,
-    leader_first,
-    paused,
-    roles,
-    start_all,
+    call_member,
+    format_initial_cluster,
+    get_learner_flags,
+    join_cluster,
+    pause_members,
+    sort_leader_first,
     start_cluster,
+    start_members,
 )
-from tests.harness.forked import run_tool
-from tests.harness.leases import Attached
-from tests.harness.member import Member, MemberFactory
+from tests.harness.forked import run_cli_tool
+from tests.harness.leases import FakeLessor
+from tests.harness.member import MemberFactory, MemberProcess
 from tests.harness.rpc import (
     AUTH_ENABLE,
     COMPACT,
@@ -69,709 +69,738 @@ from tests.harness.rpc import (
     RANGE,
     STATUS,
     TXN,
-    Client,
-    RpcFailed,
-    rpc_of,
+    GrpcClient,
+    RpcFailedError,
+    make_rpc_method,
 )
-from tests.harness.seeds import new_random
+from tests.harness.seeds import make_rng
 from tests.harness.wait import wait_for
-from tests.harness.wal_damage import LogFile, copy_folder, flip_in_the_middle
+from tests.harness.wal_damage import (
+    WalSegmentEditor,
+    copy_sparse_directory,
+    flip_bit_in_middle_entry,
+)
 
 USER_ADD, USER_DELETE, USER_LIST, USER_GRANT = (
-    rpc_of("Auth", name, f"Auth{name}")
+    make_rpc_method("Auth", name, f"Auth{name}")
     for name in ("UserAdd", "UserDelete", "UserList", "UserGrantRole")
 )
 
 
-def damage_log(member: Member) -> None:
-    flip_in_the_middle(LogFile(member.wal_files()[-1], new_random()))
+def corrupt_wal(member: MemberProcess) -> None:
+    flip_bit_in_middle_entry(WalSegmentEditor(member.wal_files()[-1], make_rng()))
 
 
-def live_row(index: Path, name: bytes) -> bytes:
+def read_live_index_row(index: Path, name: bytes) -> bytes:
     """Return a key and its value as they are stored in the index."""
     with (
         lmdb.open(str(index), subdir=False, readonly=True, lock=False, max_dbs=20) as env,
         env.begin() as txn,
     ):
         rows = txn.cursor(env.open_db(b"live", txn, create=False))
-        return next(one + value for one, value in rows if one.endswith(name))
+        return next(row_key + value for row_key, value in rows if row_key.endswith(name))
 
 
-def replace_bytes(path: Path, old: bytes, new: bytes) -> int:
+def replace_bytes_in_file(path: Path, old: bytes, new: bytes) -> int:
     """Overwrite each copy of ``old`` in a file that is in use. Return their number."""
     assert len(old) == len(new)
     with path.open("r+b") as file:
-        found = list(re.finditer(re.escape(old), file.read()))
-        for match in found:
+        matches = list(re.finditer(re.escape(old), file.read()))
+        for match in matches:
             os.pwrite(file.fileno(), new, match.start())
-    return len(found)
+    return len(matches)
 
 
-def grown_cluster(members: MemberFactory, kvorum: Path) -> list[Member]:
+def start_and_grow_cluster(members: MemberFactory, kvorum: Path) -> list[MemberProcess]:
     """Return three members, of which the first started alone."""
-    cluster = filled_cluster([members(kvorum, name="first")], "--strict-reconfig-check=false")
+    cluster = start_populated_cluster(
+        [members(kvorum, name="first")], "--strict-reconfig-check=false"
+    )
     for name in ("second", "third"):
-        cluster.append(join(members(kvorum, name=name), cluster))
-    agree(cluster)
+        cluster.append(join_cluster(members(kvorum, name=name), cluster))
+    assert_same_data(cluster)
     return cluster
 
 
 # Entries
 
 
-def test_an_entry_waits_for_a_record_whose_repair_has_failed(three: list[Member]) -> None:
-    leader, other, follower = leader_first(three)
-    write_index(follower)
-    assert flip(follower, value(2))
-    with paused(leader, other), pytest.raises(RpcFailed):
-        call(follower, RANGE, key=key(2), serializable=True, timeout=1)
-    assert call(other, TXN, **if_value(2, b"new")).succeeded
-    agree(three)
-    assert call(follower, RANGE, key=key(2)).kvs[0].value == b"new"
+def test_apply_waits_for_record_after_failed_repair(three_members: list[MemberProcess]) -> None:
+    leader, other, follower = sort_leader_first(three_members)
+    flush_key_index(follower)
+    assert flip_bit_in_database(follower, make_value(2))
+    with pause_members(leader, other), pytest.raises(RpcFailedError):
+        call_member(follower, RANGE, key=make_key(2), serializable=True, timeout=1)
+    assert call_member(other, TXN, **make_cas_txn(2, b"new")).succeeded
+    assert_same_data(three_members)
+    assert call_member(follower, RANGE, key=make_key(2)).kvs[0].value == b"new"
 
 
-def test_a_single_member_applies_a_transaction_as_a_replay_would(
+def test_single_member_applies_txn_on_corrupt_record_like_wal_replay(
     members: MemberFactory, kvorum: Path
 ) -> None:
-    [member] = filled_cluster([members(kvorum)])
-    write_index(member)
-    assert flip(member, value(2))
-    with pytest.raises(RpcFailed, match="UNAVAILABLE"):  # the outcome is unknown, not a refusal
-        call(member, TXN, **if_value(2, b"new"))
-    agree([member])
-    assert call(member, RANGE, key=key(2)).kvs[0].value == b"new"
+    [member] = start_populated_cluster([members(kvorum)])
+    flush_key_index(member)
+    assert flip_bit_in_database(member, make_value(2))
+    with pytest.raises(
+        RpcFailedError, match="UNAVAILABLE"
+    ):  # the outcome is unknown, not a refusal
+        call_member(member, TXN, **make_cas_txn(2, b"new"))
+    assert_same_data([member])
+    assert call_member(member, RANGE, key=make_key(2)).kvs[0].value == b"new"
 
 
-def test_a_single_member_stops_at_a_transaction_that_needs_a_lost_record(
-    members: MemberFactory, kvorum: Path
-) -> None:
-    member = single_member_with_lost_record(members(kvorum), 7)
-    with pytest.raises(RpcFailed, match="UNAVAILABLE"):
-        call(member, TXN, **if_value(7, b"new"))
-    assert "these revisions: 9." in run_advice(refusal(member))
-    agree([member.start()], MANY - 1)
+def test_single_member_exits_if_txn_needs_lost_record(members: MemberFactory, kvorum: Path) -> None:
+    member = start_member_with_lost_record(members(kvorum), 7)
+    with pytest.raises(RpcFailedError, match="UNAVAILABLE"):
+        call_member(member, TXN, **make_cas_txn(7, b"new"))
+    assert "these revisions: 9." in run_suggested_command(wait_for_fatal_error(member))
+    assert_same_data([member.start()], KEY_COUNT - 1)
 
 
-def test_two_members_repair_each_other(three: list[Member]) -> None:
-    *running, down = leader_first(three)
+def test_two_members_repair_each_other(three_members: list[MemberProcess]) -> None:
+    *running, down = sort_leader_first(three_members)
     down.stop()
-    write_index(running[1])
-    agree(running)
-    for number in range(MANY):
-        assert flip(running[number % 2], value(number))
-    with Client(running[0].endpoint) as client, ThreadPoolExecutor(4) as pool:
-        results = pool.map(lambda n: client.call(TXN, **if_value(n, b"new")), range(MANY))
+    flush_key_index(running[1])
+    assert_same_data(running)
+    for number in range(KEY_COUNT):
+        assert flip_bit_in_database(running[number % 2], make_value(number))
+    with GrpcClient(running[0].endpoint) as client, ThreadPoolExecutor(4) as pool:
+        results = pool.map(lambda n: client.call(TXN, **make_cas_txn(n, b"new")), range(KEY_COUNT))
         assert all(result.succeeded for result in results)
-    agree(running)
+    assert_same_data(running)
     assert not any("starting again" in member.log_text() for member in running)
 
 
-def test_a_member_that_cannot_start_takes_records_from_a_damaged_one(three: list[Member]) -> None:
+def test_starting_member_fetches_records_from_corrupt_peer(
+    three_members: list[MemberProcess],
+) -> None:
     """Neither has a whole database that is intact, and each has the record that the other lacks."""
-    running, starting, down = three
-    agree(three)
+    running, starting, down = three_members
+    assert_same_data(three_members)
     for member in (starting, down):
         member.stop()
     for number, member in enumerate((running, starting)):
-        Manifest(member.data_dir / "member").update(log_is_complete=False)
-        assert flip(member, value(number))
+        DataDirManifest(member.data_dir / "member").update(log_is_complete=False)
+        assert flip_bit_in_database(member, make_value(number))
     starting.start()
     assert "its database is damaged, too" in starting.log_text()
-    agree([running, starting])
+    assert_same_data([running, starting])
 
 
-def test_a_member_says_how_to_give_its_records_to_one_that_waits(three: list[Member]) -> None:
+def test_error_explains_how_to_copy_records_to_waiting_member(
+    three_members: list[MemberProcess],
+) -> None:
     """The running member does not have the last record, and cannot get it without a quorum."""
-    starting, other, running = leader_first(three)
-    agree(three)
-    write_index(running)
+    starting, other, running = sort_leader_first(three_members)
+    assert_same_data(three_members)
+    flush_key_index(running)
     running.stop()
-    call(starting, PUT, key=key(MANY), value=value(MANY))
+    call_member(starting, PUT, key=make_key(KEY_COUNT), value=make_value(KEY_COUNT))
     other.stop()
     starting.stop()
-    for number, member in ((0, running), (MANY, starting)):
-        Manifest(member.data_dir / "member").update(log_is_complete=False)
-        assert flip(member, value(number))
+    for number, member in ((0, running), (KEY_COUNT, starting)):
+        DataDirManifest(member.data_dir / "member").update(log_is_complete=False)
+        assert flip_bit_in_database(member, make_value(number))
     running.spawn()
     starting.spawn()
-    explanation = refusal(starting).replace("DIRECTORY", str(running.data_dir))
+    message = wait_for_fatal_error(starting).replace("DIRECTORY", str(running.data_dir))
     running.kill()
-    run_advice(explanation.replace("COPY", str(starting.database())))
-    start_all(three)
-    agree(three, MANY + 1)
+    run_suggested_command(message.replace("COPY", str(starting.database_path())))
+    start_members(three_members)
+    assert_same_data(three_members, KEY_COUNT + 1)
 
 
-def test_a_leader_repairs_many_records_without_losing_the_leadership(three: list[Member]) -> None:
-    leader = leader_first(three)[0]
+def test_leader_repairs_many_records_without_losing_leadership(
+    three_members: list[MemberProcess],
+) -> None:
+    leader = sort_leader_first(three_members)[0]
     puts = [pb.PutRequest(key=b"many-%04d" % n, value=b"one-of-many") for n in range(1000)]
-    with Client(leader.endpoint) as client:
-        replies = client.at_once(PUT.path, [put.SerializeToString() for put in puts])
+    with GrpcClient(leader.endpoint) as client:
+        replies = client.call_concurrently(PUT.path, [put.SerializeToString() for put in puts])
         assert all(reply.ok for reply in replies)
-        write_index(leader)
+        flush_key_index(leader)
         term = client.call(STATUS).raftTerm
-        assert flip(leader, b"one-of-many") >= len(puts)
-        found = client.call(RANGE, key=b"many-", range_end=b"many.").kvs
-        assert [kv.value for kv in found] == [put.value for put in puts]
+        assert flip_bit_in_database(leader, b"one-of-many") >= len(puts)
+        kvs = client.call(RANGE, key=b"many-", range_end=b"many.").kvs
+        assert [kv.value for kv in kvs] == [put.value for put in puts]
         assert client.call(STATUS).raftTerm == term
     assert "starting again" not in leader.log_text()
 
 
-def test_a_member_whose_records_only_etcd_has_asks_to_be_replaced(
-    members: MemberFactory, kvorum: Path, reference: Binaries
+def test_member_suggests_replacement_if_only_etcd_peers_have_record(
+    members: MemberFactory, kvorum: Path, etcd35: EtcdBinaries
 ) -> None:
-    three = [
-        members(binary, name=f"m{n}") for n, binary in enumerate([reference.etcd] * 2 + [kvorum])
+    cluster = [
+        members(binary, name=f"m{n}") for n, binary in enumerate([etcd35.etcd] * 2 + [kvorum])
     ]
-    victim = filled_cluster(three)[2]
-    write_index(victim)
+    victim = start_populated_cluster(cluster)[2]
+    flush_key_index(victim)
     victim.stop()
-    Manifest(victim.data_dir / "member").update(log_is_complete=False)
-    assert flip(victim, value(7))
-    with pytest.raises(RpcFailed):
-        call(victim.start(), RANGE, key=key(7))
-    assert "member remove" in refusal(victim)
+    DataDirManifest(victim.data_dir / "member").update(log_is_complete=False)
+    assert flip_bit_in_database(victim, make_value(7))
+    with pytest.raises(RpcFailedError):
+        call_member(victim.start(), RANGE, key=make_key(7))
+    assert "member remove" in wait_for_fatal_error(victim)
 
 
 # The sources of a database
 
 
-def test_the_log_of_a_restored_member_does_not_replace_its_database(
+def test_restored_member_does_not_rebuild_database_from_wal(
     members: MemberFactory, kvorum: Path, tmp_path: Path
 ) -> None:
-    [source], member = filled_cluster([members(kvorum)]), members(kvorum)
+    [source], member = start_populated_cluster([members(kvorum)]), members(kvorum)
     backup = str(tmp_path / "backup.db")
     save = ["kvorumctl", f"--endpoints={source.endpoint}", "snapshot", "save", backup]
     restore = ["kvorumutl", "snapshot", "restore", backup, f"--data-dir={member.data_dir}"]
-    assert run_tool(save, {}).code == run_tool(restore, {}).code == 0
+    assert run_cli_tool(save, {}).code == run_cli_tool(restore, {}).code == 0
     member.start().stop()
-    member.database().unlink()
+    member.database_path().unlink()
     member.spawn()
-    run_advice(refusal(member).replace("BACKUP", backup))
-    agree([member.start()])
+    run_suggested_command(wait_for_fatal_error(member).replace("BACKUP", backup))
+    assert_same_data([member.start()])
 
 
-def test_the_log_is_not_replayed_with_another_limit_for_learners(
+def test_wal_is_not_replayed_with_different_max_learners(
     members: MemberFactory, kvorum: Path
 ) -> None:
-    [member] = filled_cluster([members(kvorum)], "--max-learners=2")
+    [member] = start_populated_cluster([members(kvorum)], "--max-learners=2")
     member.stop()
-    member.database().unlink()
+    member.database_path().unlink()
     member.flags.append("--max-learners=1")
     member.spawn()
-    assert "restore a backup" in refusal(member)
+    assert "restore a backup" in wait_for_fatal_error(member)
     member.flags.pop()
-    agree([member.start()])
+    assert_same_data([member.start()])
 
 
-def test_a_damaged_copy_is_not_installed(three: list[Member]) -> None:
-    victim = three[2]
-    agree(three)
+def test_corrupt_peer_database_is_not_installed(three_members: list[MemberProcess]) -> None:
+    victim = three_members[2]
+    assert_same_data(three_members)
     victim.stop()
-    victim.database().unlink()
-    manifest = Manifest(victim.data_dir / "member")
-    first = (manifest.facts.peer_urls or [])[0]
-    [source] = [member for member in three if member.peer_url == first]
+    victim.database_path().unlink()
+    manifest = DataDirManifest(victim.data_dir / "member")
+    first = (manifest.data.peer_urls or [])[0]
+    [source] = [member for member in three_members if member.peer_url == first]
     manifest.update(log_is_complete=False)
-    write_index(source)
-    assert flip(source, value(30))
+    flush_key_index(source)
+    assert flip_bit_in_database(source, make_value(30))
     victim.start()
     assert "its database is damaged, too" in victim.log_text()
-    agree(three)
+    assert_same_data(three_members)
 
 
-def test_an_outdated_database_is_replaced(members: MemberFactory, kvorum: Path) -> None:
-    three = [members(kvorum, name=f"m{number}") for number in range(3)]
-    start_cluster(three, "--snapshot-count=20")
-    victim = three[2]
+def test_outdated_database_is_replaced(members: MemberFactory, kvorum: Path) -> None:
+    cluster = [members(kvorum, name=f"m{number}") for number in range(3)]
+    start_cluster(cluster, "--snapshot-count=20")
+    victim = cluster[2]
     victim.stop()
-    older = victim.database().read_bytes()
-    with Client(victim.start().endpoint) as client:
-        fill(client)
+    older = victim.database_path().read_bytes()
+    with GrpcClient(victim.start().endpoint) as client:
+        put_test_keys(client)
     victim.stop()
-    victim.database().write_bytes(older)
+    victim.database_path().write_bytes(older)
     victim.start()
-    agree(three)
+    assert_same_data(cluster)
 
 
-def test_the_first_start_repairs_a_page_of_zeros(members: MemberFactory, kvorum: Path) -> None:
-    [member] = filled_cluster([members(kvorum)])
+def test_zeroed_page_is_repaired_on_next_start(members: MemberFactory, kvorum: Path) -> None:
+    [member] = start_populated_cluster([members(kvorum)])
     member.stop()
-    for at in pages_with(member, value(30)):
-        overwrite(member, at, bytes(PAGE))
-    agree([member.start()])
+    for offset in find_pages_containing(member, make_value(30)):
+        overwrite_database_bytes(member, offset, bytes(PAGE_BYTES))
+    assert_same_data([member.start()])
 
 
 # Tables
 
 
-def test_a_missing_table_does_not_disable_authentication(three: list[Member]) -> None:
-    victim = three[2]
-    call(victim, USER_ADD, name="root", password="password")
-    call(victim, USER_GRANT, user="root", role="root")
-    call(victim, AUTH_ENABLE)
+def test_missing_table_does_not_disable_authentication(three_members: list[MemberProcess]) -> None:
+    victim = three_members[2]
+    call_member(victim, USER_ADD, name="root", password="password")
+    call_member(victim, USER_GRANT, user="root", role="root")
+    call_member(victim, AUTH_ENABLE)
     victim.stop()
-    assert flip(victim, b"\x04\x00auth")  # the length of the name, and the name
-    with pytest.raises(RpcFailed, match="user name is empty"):
-        call(victim.start(), RANGE, key=key(0))
+    assert flip_bit_in_database(victim, b"\x04\x00auth")  # the length of the name, and the name
+    with pytest.raises(RpcFailedError, match="user name is empty"):
+        call_member(victim.start(), RANGE, key=make_key(0))
 
 
-def test_an_older_page_does_not_bring_a_user_back(three: list[Member]) -> None:
-    victim = three[2]
+def test_stale_page_does_not_resurrect_deleted_user(three_members: list[MemberProcess]) -> None:
+    victim = three_members[2]
     for name in ("stays-here", "has-left"):
-        call(victim, USER_ADD, name=name, password="password")
-    write_index(victim)
-    *_, older = (page for page in pages_with(victim, b"has-left").values() if b"stays-here" in page)
-    call(victim, USER_DELETE, name="has-left")
+        call_member(victim, USER_ADD, name=name, password="password")
+    flush_key_index(victim)
+    *_, older = (
+        page
+        for page in find_pages_containing(victim, b"has-left").values()
+        if b"stays-here" in page
+    )
+    call_member(victim, USER_DELETE, name="has-left")
     victim.stop()
-    for at in pages_with(victim, b"stays-here"):
-        overwrite(victim, at + 8, older[8:])  # a page starts with its number
-    assert call(victim.start(), USER_LIST).users == ["stays-here"]
+    for offset in find_pages_containing(victim, b"stays-here"):
+        overwrite_database_bytes(victim, offset + 8, older[8:])  # a page starts with its number
+    assert call_member(victim.start(), USER_LIST).users == ["stays-here"]
 
 
 @pytest.mark.parametrize("has_log", [True, False])
-def test_an_outdated_index_does_not_bring_a_key_back(
+def test_stale_index_does_not_resurrect_deleted_key(
     members: MemberFactory, kvorum: Path, has_log: bool
 ) -> None:
     """With an older row in the index, a compaction deletes the tombstone and keeps the put."""
-    [member] = filled_cluster([members(kvorum)], "--self-check-interval=0")
-    index = member.database().with_name("index.mdb")
+    [member] = start_populated_cluster([members(kvorum)], "--self-check-interval=0")
+    index = member.database_path().with_name("index.mdb")
 
-    def compact() -> None:
-        call(member, COMPACT, revision=call(member, PUT, key=b"a").header.revision, physical=True)
+    def write_and_compact() -> None:
+        call_member(
+            member,
+            COMPACT,
+            revision=call_member(member, PUT, key=b"a").header.revision,
+            physical=True,
+        )
 
-    call(member, PUT, key=key(7), value=b"older")
-    compact()
-    with paused(member):
-        older = live_row(index, key(7))
-    call(member, PUT, key=key(7), value=b"deleted")
-    compact()
-    with paused(member):
-        assert replace_bytes(index, live_row(index, key(7)), older)
-    call(member, DELETE_RANGE, key=key(7))
-    compact()
+    call_member(member, PUT, key=make_key(7), value=b"older")
+    write_and_compact()
+    with pause_members(member):
+        older = read_live_index_row(index, make_key(7))
+    call_member(member, PUT, key=make_key(7), value=b"deleted")
+    write_and_compact()
+    with pause_members(member):
+        assert replace_bytes_in_file(index, read_live_index_row(index, make_key(7)), older)
+    call_member(member, DELETE_RANGE, key=make_key(7))
+    write_and_compact()
     member.stop()
     if has_log:
-        agree([member.start()], MANY - 1)
+        assert_same_data([member.start()], KEY_COUNT - 1)
     else:
-        Manifest(member.data_dir / "member").update(log_is_complete=False)
+        DataDirManifest(member.data_dir / "member").update(log_is_complete=False)
         member.spawn()
-        explanation = refusal(member)
-        assert "deleted keys may have come back" in explanation
-        run_advice(explanation)
-        assert call(member.start(), RANGE, key=key(8)).count == 1
+        message = wait_for_fatal_error(member)
+        assert "deleted keys may have come back" in message
+        run_suggested_command(message)
+        assert call_member(member.start(), RANGE, key=make_key(8)).count == 1
 
 
-def test_a_scrub_finds_an_outdated_list_of_free_pages(tmp_path: Path) -> None:
+def test_scrub_detects_stale_free_list(tmp_path: Path) -> None:
     path, versions = tmp_path / "kvorum.mdb", []
     with closing(Backend(path)) as backend:
-        store = Store(backend, Attached(5))
+        store = Store(backend, FakeLessor(5))
         store.restore()
         for size in range(10):
-            store.put(b"key", bytes(size % 3 * 3 * PAGE), LeaseID(0))
+            store.put(b"key", bytes(size % 3 * 3 * PAGE_BYTES), LeaseID(0))
             backend.commit_now()
-            with closing(pages._Pages(path)) as file:
-                at = file.free_list[1] * PAGE
-            versions.append(path.read_bytes()[at + 8 : at + PAGE])
+            with closing(pages._PageReader(path)) as file:
+                offset = file.free_list[1] * PAGE_BYTES
+            versions.append(path.read_bytes()[offset + 8 : offset + PAGE_BYTES])
     scrub = [sys.executable, "-m", scrub_subprocess.__name__, str(path), "urgent"]
     assert subprocess.run(scrub, check=False).returncode == 0
-    with path.open("r+b") as damaged:
-        os.pwrite(damaged.fileno(), versions[0], at + 8)
+    with path.open("r+b") as database_file:
+        os.pwrite(database_file.fileno(), versions[0], offset + 8)
     assert "free pages" in subprocess.run(scrub, check=False, capture_output=True, text=True).stderr
 
 
-def test_a_known_fault_is_not_handed_over_to_etcd(members: MemberFactory, kvorum: Path) -> None:
+def test_migration_to_etcd_rejects_database_marked_corrupt(
+    members: MemberFactory, kvorum: Path
+) -> None:
     member = members(kvorum).start()
     member.stop()
-    Manifest(member.data_dir / "member").update(fault=Fault.DIVERGED)
+    DataDirManifest(member.data_dir / "member").update(fault=StorageFault.DIVERGED)
     migrate = ["kvorumutl", "migrate", "--to-etcd", f"--data-dir={member.data_dir}"]
-    assert "found damage" in run_tool(migrate, {}).errors
-    assert member.database().exists()
+    assert "found damage" in run_cli_tool(migrate, {}).stderr
+    assert member.database_path().exists()
 
 
 # Directories
 
 
 @pytest.mark.parametrize("leftover_flags", [[], ["--force-new-cluster"]], ids=["plain", "forced"])
-def test_a_leader_that_was_rolled_back_does_not_vote_against_its_entries(
+def test_rolled_back_leader_does_not_lose_committed_entries(
     members: MemberFactory, kvorum: Path, leftover_flags: list[str]
 ) -> None:
-    three = [members(kvorum, name=f"m{number}") for number in range(3)]
-    for member in three:
+    cluster = [members(kvorum, name=f"m{number}") for number in range(3)]
+    for member in cluster:
         member.flags += leftover_flags
-        member.initial = initial_cluster(three)
-    start_all(three[:2])
-    leader, behind = leader_first(three[:2])
+        member.initial_cluster = format_initial_cluster(cluster)
+    start_members(cluster[:2])
+    leader, lagging = sort_leader_first(cluster[:2])
     # The member that will have the writes must not win an election by chance.
-    witness = three[2]
-    witness.flags.append("--election-timeout=5000")
-    with Client(witness.start().endpoint) as client:
-        fill(client)
-    with paused(leader):
-        copy_folder(leader.data_dir, leader.folder / "older")
-    behind.stop()
-    for number in range(MANY, MANY + 30):
-        call(leader, PUT, key=key(number))
+    up_to_date = cluster[2]
+    up_to_date.flags.append("--election-timeout=5000")
+    with GrpcClient(up_to_date.start().endpoint) as client:
+        put_test_keys(client)
+    with pause_members(leader):
+        copy_sparse_directory(leader.data_dir, leader.directory / "older")
+    lagging.stop()
+    for number in range(KEY_COUNT, KEY_COUNT + 30):
+        call_member(leader, PUT, key=make_key(number))
     leader.kill()
-    copy_folder(leader.folder / "older", leader.data_dir)
+    copy_sparse_directory(leader.directory / "older", leader.data_dir)
     leader.spawn()
-    behind.start()
-    agree(three, MANY + 30)
+    lagging.start()
+    assert_same_data(cluster, KEY_COUNT + 30)
 
 
 @pytest.mark.parametrize("steps", range(3))
-def test_an_interrupted_rebuild_puts_the_original_back(tmp_path: Path, steps: int) -> None:
+def test_interrupted_rebuild_restores_original_database(tmp_path: Path, steps: int) -> None:
     """The steps are moving the database away, and filling the new one."""
-    database, manifest = tmp_path / "kvorum.mdb", Manifest(tmp_path)
+    database, manifest = tmp_path / "kvorum.mdb", DataDirManifest(tmp_path)
     database.write_text("original")
-    manifest.update(is_rebuilding=True, can_undo_rebuild=True, last_fault=Fault.SUSPECT)
+    manifest.update(is_rebuilding=True, can_undo_rebuild=True, last_fault=StorageFault.SUSPECT)
     if steps:
         database.replace(tmp_path / "kvorum.mdb.damaged")
         database.write_text("partial" if steps == 2 else "")
     undo_unfinished_rebuild(database, tmp_path / "wal", manifest)
     if steps == 1:
-        assert manifest.facts.is_rebuilding  # the start is about to fill it
+        assert manifest.data.is_rebuilding  # the start is about to fill it
     else:
-        assert (database.read_text(), manifest.facts.fault) == ("original", Fault.SUSPECT)
+        assert (database.read_text(), manifest.data.fault) == ("original", StorageFault.SUSPECT)
 
 
-def test_a_rebuild_finishes_without_the_other_members(three: list[Member]) -> None:
-    for member in three:
+def test_rebuild_finishes_without_peers(three_members: list[MemberProcess]) -> None:
+    for member in three_members:
         member.stop()
-    victim = three[0]
-    victim.database().unlink()
+    victim = three_members[0]
+    victim.database_path().unlink()
     victim.spawn()
     wait_for(lambda: "rebuilding the damaged database" in victim.log_text(), "the rebuild")
-    wait_for(lambda: not Manifest(victim.data_dir / "member").facts.is_rebuilding, "its end")
+    wait_for(lambda: not DataDirManifest(victim.data_dir / "member").data.is_rebuilding, "its end")
 
 
 @pytest.mark.parametrize("has_manifest", [True, False])
-def test_a_forced_member_takes_nothing_from_its_former_cluster(
-    three: list[Member], has_manifest: bool
+def test_force_new_cluster_member_does_not_repair_from_old_cluster(
+    three_members: list[MemberProcess], has_manifest: bool
 ) -> None:
-    forced, *former = three
-    for member in three:
+    forced, *former = three_members
+    for member in three_members:
         member.stop()
     forced.flags.append("--force-new-cluster")
-    call(forced.start(), PUT, key=key(MANY))
+    call_member(forced.start(), PUT, key=make_key(KEY_COUNT))
     forced.stop()
-    start_all(former)
-    with Client(former[0].endpoint) as client:
-        fill(client)
-    forced.database().unlink()
+    start_members(former)
+    with GrpcClient(former[0].endpoint) as client:
+        put_test_keys(client)
+    forced.database_path().unlink()
     if has_manifest:
-        agree([forced.start()], MANY + 1)
+        assert_same_data([forced.start()], KEY_COUNT + 1)
     else:
         (forced.data_dir / "member" / "manifest").unlink()
         forced.spawn()
-        assert "it lists a member that has been removed" in refusal(forced)
+        assert "it lists a member that has been removed" in wait_for_fatal_error(forced)
 
 
-def test_a_former_member_does_not_spoil_a_restore(three: list[Member], tmp_path: Path) -> None:
-    former, *others = leader_first(three)
+def test_running_old_member_does_not_corrupt_restored_member(
+    three_members: list[MemberProcess], tmp_path: Path
+) -> None:
+    former, *others = sort_leader_first(three_members)
     backup = str(tmp_path / "backup.db")
-    run_advice(f"`kvorumctl --endpoints={former.endpoint} snapshot save {backup}`")
+    run_suggested_command(f"`kvorumctl --endpoints={former.endpoint} snapshot save {backup}`")
 
-    def restore(member: Member) -> None:
+    def restore_member(member: MemberProcess) -> None:
         member.stop()
         shutil.rmtree(member.data_dir)
-        run_advice(
+        run_suggested_command(
             f"`kvorumutl snapshot restore {backup} --data-dir={member.data_dir}"
             f" --name={member.name} --initial-advertise-peer-urls={member.peer_url}"
-            f" --initial-cluster={initial_cluster(three)}`"
+            f" --initial-cluster={format_initial_cluster(three_members)}`"
         )
 
-    restore(others[0])
+    restore_member(others[0])
     others[0].spawn()
-    assert "stop all former members" in refusal(others[0])
+    assert "stop all former members" in wait_for_fatal_error(others[0])
     for member in (former, others[1]):
-        restore(member)
-    start_all(three)
-    agree(three)
+        restore_member(member)
+    start_members(three_members)
+    assert_same_data(three_members)
 
 
-def test_a_member_that_joins_after_a_salvage_gets_the_same_data(
-    members: MemberFactory, kvorum: Path
-) -> None:
-    first = single_member_with_lost_record(members(kvorum, name="first"), 7)
+def test_member_joining_after_salvage_gets_same_data(members: MemberFactory, kvorum: Path) -> None:
+    first = start_member_with_lost_record(members(kvorum, name="first"), 7)
     first.stop()
-    run_advice(f"`kvorumutl salvage --data-dir={first.data_dir}`")
-    agree([first.start(), join(members(kvorum, name="second"), [first])], MANY - 1)
+    run_suggested_command(f"`kvorumutl salvage --data-dir={first.data_dir}`")
+    assert_same_data(
+        [first.start(), join_cluster(members(kvorum, name="second"), [first])], KEY_COUNT - 1
+    )
 
 
-def test_a_member_stops_if_its_database_is_renamed_over(
-    members: MemberFactory, kvorum: Path
-) -> None:
-    [member] = filled_cluster([members(kvorum)])
-    with paused(member):
-        shutil.copy(member.database(), member.folder / "older")
-    (member.folder / "older").replace(member.database())
+def test_member_exits_if_database_file_is_replaced(members: MemberFactory, kvorum: Path) -> None:
+    [member] = start_populated_cluster([members(kvorum)])
+    with pause_members(member):
+        shutil.copy(member.database_path(), member.directory / "older")
+    (member.directory / "older").replace(member.database_path())
     assert member.wait_exit(timeout=60) == 1
-    agree([member.start()])
+    assert_same_data([member.start()])
 
 
-def test_a_restore_that_fails_halfway_leaves_no_empty_cluster(
+def test_unfinished_restore_does_not_bootstrap_empty_cluster(
     members: MemberFactory, kvorum: Path
 ) -> None:
-    [member] = filled_cluster([members(kvorum)])
+    [member] = start_populated_cluster([members(kvorum)])
     (member.data_dir / "lost+found").mkdir()
     member.stop()
-    damage_log(member)
+    corrupt_wal(member)
     member.spawn()
-    move, restore = re.findall("`([^`]+)`", refusal(member))[0].split(" && ")
-    run_advice(f"`{move}`")
+    move, restore = re.findall("`([^`]+)`", wait_for_fatal_error(member))[0].split(" && ")
+    run_suggested_command(f"`{move}`")
     member.spawn()
-    assert "a restore has not finished" in refusal(member)
-    run_advice(f"`{restore}`")
-    agree([member.start()])
+    assert "a restore has not finished" in wait_for_fatal_error(member)
+    run_suggested_command(f"`{restore}`")
+    assert_same_data([member.start()])
 
 
-def test_a_learner_is_preferred_to_a_backup(members: MemberFactory, kvorum: Path) -> None:
-    [voter] = filled_cluster([members(kvorum, name="voter")])
-    join(members(kvorum, name="learner"), [voter], is_learner=True)
+def test_recovery_advice_prefers_learner_to_backup(members: MemberFactory, kvorum: Path) -> None:
+    [voter] = start_populated_cluster([members(kvorum, name="voter")])
+    join_cluster(members(kvorum, name="learner"), [voter], is_learner=True)
     voter.stop()
-    voter.database().unlink()
-    damage_log(voter)
+    voter.database_path().unlink()
+    corrupt_wal(voter)
     voter.spawn()
-    assert "restart learner once with --force-new-cluster" in refusal(voter)
+    assert "restart learner once with --force-new-cluster" in wait_for_fatal_error(voter)
 
 
-def test_a_replaced_member_does_not_return_to_its_first_id(three: list[Member]) -> None:
-    victim = three[2]
+def test_replaced_member_does_not_reuse_original_id(three_members: list[MemberProcess]) -> None:
+    victim = three_members[2]
     victim.stop()
-    damage_log(victim)
+    corrupt_wal(victim)
     (victim.data_dir / "member.damaged-1700000000").mkdir()  # from an earlier restore
     victim.start().stop()
     shutil.rmtree(victim.data_dir)
     victim.spawn()
-    assert "has been replaced by" in refusal(victim)
+    assert "has been replaced by" in wait_for_fatal_error(victim)
     victim.flags.append("--initial-cluster-state=existing")
     victim.start()
-    agree(three)
+    assert_same_data(three_members)
 
 
-def test_a_copy_of_a_directory_does_not_start(three: list[Member]) -> None:
-    _, owner, other = three
+def test_member_rejects_copy_of_peer_data_dir(three_members: list[MemberProcess]) -> None:
+    _, owner, other = three_members
     other.stop()
-    with paused(owner):
-        copy_folder(owner.data_dir, other.data_dir)
+    with pause_members(owner):
+        copy_sparse_directory(owner.data_dir, other.data_dir)
     other.spawn()
-    assert f"belongs to {owner.name}" in refusal(other)
+    assert f"belongs to {owner.name}" in wait_for_fatal_error(other)
     shutil.rmtree(other.data_dir)
     other.flags.append("--initial-cluster-state=existing")
     other.start()
-    agree(three)
+    assert_same_data(three_members)
 
 
-def test_a_single_member_with_a_short_log_says_how_to_start(
+def test_single_member_with_truncated_wal_suggests_recovery(
     members: MemberFactory, kvorum: Path
 ) -> None:
-    [member] = filled_cluster([members(kvorum)])
+    [member] = start_populated_cluster([members(kvorum)])
     member.stop()
     [log] = member.wal_files()
-    os.truncate(log, log.read_bytes().rindex(value(MANY - 1)))
+    os.truncate(log, log.read_bytes().rindex(make_value(KEY_COUNT - 1)))
     member.spawn()
-    run_advice(refusal(member))
-    agree([member.start()])
+    run_suggested_command(wait_for_fatal_error(member))
+    assert_same_data([member.start()])
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_a_separate_log_directory_is_not_renamed(
+def test_separate_wal_dir_is_not_renamed(
     members: MemberFactory, kvorum: Path, tmp_path: Path, size: int
 ) -> None:
     """It is usually a mount point."""
     cluster = [members(kvorum, name=f"m{number}") for number in range(size)]
     victim, wal = cluster[0], tmp_path / "wal"
     victim.flags.append(f"--wal-dir={wal}")
-    agree(filled_cluster(cluster))
+    assert_same_data(start_populated_cluster(cluster))
     victim.stop()
     inode, [segment] = wal.stat().st_ino, wal.glob("*.wal")
-    flip_in_the_middle(LogFile(segment, new_random()))
+    flip_bit_in_middle_entry(WalSegmentEditor(segment, make_rng()))
     if size == 1:
         victim.spawn()
-        run_advice(refusal(victim))
+        run_suggested_command(wait_for_fatal_error(victim))
     victim.start()
-    agree(cluster)
+    assert_same_data(cluster)
     assert wal.stat().st_ino == inode
     assert len(list(wal.glob("damaged-*/*.wal"))) == 1
 
 
 @pytest.mark.parametrize("has_copy", [True, False])
-def test_members_that_all_have_damaged_records_say_how_to_start(
-    three: list[Member], has_copy: bool
+def test_recovery_is_suggested_if_all_members_have_corrupt_records(
+    three_members: list[MemberProcess], has_copy: bool
 ) -> None:
-    agree(three)
-    for number, member in enumerate(three):
+    assert_same_data(three_members)
+    for number, member in enumerate(three_members):
         member.stop()
-        Manifest(member.data_dir / "member").update(log_is_complete=False)
-        assert flip(member, value(number))
-    first = three[0]
+        DataDirManifest(member.data_dir / "member").update(log_is_complete=False)
+        assert flip_bit_in_database(member, make_value(number))
+    first = three_members[0]
     first.spawn()
-    explanation = refusal(first)
+    message = wait_for_fatal_error(first)
     if has_copy:
-        run_advice(explanation.replace("COPY", str(three[1].database())))
-        start_all(three)
-        agree(three)
+        run_suggested_command(message.replace("COPY", str(three_members[1].database_path())))
+        start_members(three_members)
+        assert_same_data(three_members)
     else:
-        run_advice(explanation.partition("permanently lost")[2])
-        agree([first.start()], MANY - 1)
+        run_suggested_command(message.partition("permanently lost")[2])
+        assert_same_data([first.start()], KEY_COUNT - 1)
 
 
 def test_salvage_rejects_the_records_of_another_cluster(
     members: MemberFactory, kvorum: Path
 ) -> None:
-    member, other = single_member_with_lost_record(members(kvorum), 0), members(kvorum).start()
-    call(other, PUT, key=key(0), value=b"the same revision")
+    member, other = start_member_with_lost_record(members(kvorum), 0), members(kvorum).start()
+    call_member(other, PUT, key=make_key(0), value=b"the same revision")
     member.stop()
     other.stop()
-    flags = [f"--data-dir={member.data_dir}", f"--from={other.database()}"]
-    assert "no intact copy" in run_tool(["kvorumutl", "salvage", *flags], {}).errors
+    flags = [f"--data-dir={member.data_dir}", f"--from={other.database_path()}"]
+    assert "no intact copy" in run_cli_tool(["kvorumutl", "salvage", *flags], {}).stderr
 
 
 # Membership
 
 
-def test_a_voter_and_a_learner_keep_their_roles(
-    three: list[Member], members: MemberFactory, kvorum: Path
+def test_rejoining_voter_and_learner_keep_their_roles(
+    three_members: list[MemberProcess], members: MemberFactory, kvorum: Path
 ) -> None:
     """The learner also takes the only place for learners, which the voter therefore cannot use."""
-    learner = join(members(kvorum, name="learner"), three, is_learner=True)
-    before = roles(three[0])
-    for victim in (learner, three[2]):
-        ids = {one.ID for one in call(three[0], MEMBER_LIST).members}
+    learner = join_cluster(members(kvorum, name="learner"), three_members, is_learner=True)
+    before = get_learner_flags(three_members[0])
+    for victim in (learner, three_members[2]):
+        ids = {member.ID for member in call_member(three_members[0], MEMBER_LIST).members}
         victim.stop()
-        damage_log(victim)
+        corrupt_wal(victim)
         victim.spawn()
 
         def has_rejoined(ids: set[int] = ids) -> bool:
-            listed = call(three[0], MEMBER_LIST).members
-            return any(one.name and one.ID not in ids for one in listed)
+            listed = call_member(three_members[0], MEMBER_LIST).members
+            return any(member.name and member.ID not in ids for member in listed)
 
-        wait_for(has_rejoined, f"the return of {victim.name}", every=0.1)
-        assert roles(three[0]) == before
-    agree(three)
+        wait_for(has_rejoined, f"the return of {victim.name}", interval=0.1)
+        assert get_learner_flags(three_members[0]) == before
+    assert_same_data(three_members)
 
 
-def test_the_first_member_finds_those_that_joined_later(
-    members: MemberFactory, kvorum: Path
-) -> None:
-    cluster = grown_cluster(members, kvorum)
+def test_initial_member_finds_peers_that_joined_later(members: MemberFactory, kvorum: Path) -> None:
+    cluster = start_and_grow_cluster(members, kvorum)
     cluster[0].stop()
-    damage_log(cluster[0])
+    corrupt_wal(cluster[0])
     cluster[0].start()
-    agree(cluster)
+    assert_same_data(cluster)
 
 
-def test_a_first_member_without_its_directory_does_not_stay_a_second_cluster(
+def test_initial_member_without_data_dir_does_not_remain_separate_cluster(
     members: MemberFactory, kvorum: Path
 ) -> None:
-    cluster = grown_cluster(members, kvorum)
+    cluster = start_and_grow_cluster(members, kvorum)
     first = cluster[0]
     first.kill()
     shutil.rmtree(first.data_dir)
     first.spawn()
-    run_advice(refusal(first))
+    run_suggested_command(wait_for_fatal_error(first))
     first.start()
-    agree(cluster)
+    assert_same_data(cluster)
 
 
-def test_a_first_member_that_has_removed_another_notices_a_rollback(
+def test_initial_member_detects_rollback_after_removing_peer(
     members: MemberFactory, kvorum: Path
 ) -> None:
-    [first] = filled_cluster([members(kvorum, name="first")], "--strict-reconfig-check=false")
-    mistyped = call(first, MEMBER_ADD, peerURLs=["http://127.0.0.1:1"], isLearner=True).member
-    call(first, MEMBER_REMOVE, ID=mistyped.ID)
-    with paused(first):
-        copy_folder(first.data_dir, first.folder / "older")
-    second = join(members(kvorum, name="second"), [first])
+    [first] = start_populated_cluster(
+        [members(kvorum, name="first")], "--strict-reconfig-check=false"
+    )
+    mistyped = call_member(
+        first, MEMBER_ADD, peerURLs=["http://127.0.0.1:1"], isLearner=True
+    ).member
+    call_member(first, MEMBER_REMOVE, ID=mistyped.ID)
+    with pause_members(first):
+        copy_sparse_directory(first.data_dir, first.directory / "older")
+    second = join_cluster(members(kvorum, name="second"), [first])
     first.kill()
-    copy_folder(first.folder / "older", first.data_dir)
+    copy_sparse_directory(first.directory / "older", first.data_dir)
     first.spawn()
-    assert "lost or rolled back" in refusal(first)
+    assert "lost or rolled back" in wait_for_fatal_error(first)
     starts = first.log_text().count("ready to serve client requests")
     first.spawn()
-    assert "lost or rolled back" in refusal(first)
+    assert "lost or rolled back" in wait_for_fatal_error(first)
     assert first.log_text().count("ready to serve client requests") == starts
     second.kill()
-    agree([first.start()])  # the advice for a member that should be a new cluster
+    assert_same_data([first.start()])  # the advice for a member that should be a new cluster
 
 
-def test_a_member_that_was_rolled_back_to_the_only_voter_does_not_elect_itself(
+def test_member_rolled_back_to_sole_voter_does_not_elect_itself(
     members: MemberFactory, kvorum: Path
 ) -> None:
-    [first] = filled_cluster([members(kvorum, name="first")], "--strict-reconfig-check=false")
-    second = join(members(kvorum, name="second"), [first], is_learner=True)
+    [first] = start_populated_cluster(
+        [members(kvorum, name="first")], "--strict-reconfig-check=false"
+    )
+    second = join_cluster(members(kvorum, name="second"), [first], is_learner=True)
     first.stop()
     first.start()  # so that the database lists the learner
-    with paused(first):
-        copy_folder(first.data_dir, first.folder / "older")
-    id = call(second, STATUS).header.member_id
+    with pause_members(first):
+        copy_sparse_directory(first.data_dir, first.directory / "older")
+    id = call_member(second, STATUS).header.member_id
 
-    def promote() -> bool:
-        with suppress(RpcFailed):  # until the learner has caught up
-            return bool(call(first, MEMBER_PROMOTE, ID=id))
+    def try_promote() -> bool:
+        with suppress(RpcFailedError):  # until the learner has caught up
+            return bool(call_member(first, MEMBER_PROMOTE, ID=id))
         return False
 
-    wait_for(promote, "the promotion")
-    third = join(members(kvorum, name="third"), [first, second])
-    call(first, PUT, key=key(MANY))
+    wait_for(try_promote, "the promotion")
+    third = join_cluster(members(kvorum, name="third"), [first, second])
+    call_member(first, PUT, key=make_key(KEY_COUNT))
     first.kill()
-    copy_folder(first.folder / "older", first.data_dir)
-    agree([first.start(), second, third], MANY + 1)
+    copy_sparse_directory(first.directory / "older", first.data_dir)
+    assert_same_data([first.start(), second, third], KEY_COUNT + 1)
 
 
-def test_a_member_hears_from_a_leader_that_it_does_not_know_yet(
+def test_member_accepts_leader_added_while_it_was_down(
     members: MemberFactory, kvorum: Path
 ) -> None:
-    three = [members(kvorum, name=f"m{number}") for number in range(3)]
-    leader, follower, away = leader_first(filled_cluster(three, "--strict-reconfig-check=false"))
-    away.stop()
+    cluster = [members(kvorum, name=f"m{number}") for number in range(3)]
+    leader, follower, offline = sort_leader_first(
+        start_populated_cluster(cluster, "--strict-reconfig-check=false")
+    )
+    offline.stop()
     new = members(kvorum, name="new")
-    call(leader, MEMBER_ADD, peerURLs=[new.peer_url])
-    new.initial = initial_cluster((*three, new))
+    call_member(leader, MEMBER_ADD, peerURLs=[new.peer_url])
+    new.initial_cluster = format_initial_cluster((*cluster, new))
     new.flags.append("--initial-cluster-state=existing")
-    id = call(new.start(), STATUS).header.member_id
-    call(leader_first([leader, follower, new])[0], MOVE_LEADER, targetID=id)
-    away.spawn()
-    away.wait_ready(timeout=15)
+    id = call_member(new.start(), STATUS).header.member_id
+    call_member(sort_leader_first([leader, follower, new])[0], MOVE_LEADER, targetID=id)
+    offline.spawn()
+    offline.wait_ready(timeout=15)
 
 
-def test_a_member_whose_url_was_updated_is_not_added_twice(three: list[Member]) -> None:
-    victim = three[2]
-    id = call(victim, STATUS).header.member_id
+def test_member_with_updated_url_is_not_added_twice(three_members: list[MemberProcess]) -> None:
+    victim = three_members[2]
+    id = call_member(victim, STATUS).header.member_id
     url = victim.peer_url.replace("127.0.0.1", "localhost")
-    call(victim, MEMBER_UPDATE, ID=id, peerURLs=[url])
+    call_member(victim, MEMBER_UPDATE, ID=id, peerURLs=[url])
     victim.stop()
-    damage_log(victim)
+    corrupt_wal(victim)
     victim.spawn()
     flag = f"--initial-advertise-peer-urls={url}"
-    assert flag in refusal(victim)
+    assert flag in wait_for_fatal_error(victim)
     victim.flags += [flag, f"--initial-cluster={victim.name}={url}"]
     victim.start()
-    assert len(call(victim, MEMBER_LIST).members) == 3
-    agree(three)
+    assert len(call_member(victim, MEMBER_LIST).members) == 3
+    assert_same_data(three_members)
 
 
-def test_a_first_member_without_a_manifest_does_not_claim_to_be_alone(
+def test_initial_member_without_manifest_does_not_assume_it_is_alone(
     members: MemberFactory, kvorum: Path
 ) -> None:
-    cluster = grown_cluster(members, kvorum)
+    cluster = start_and_grow_cluster(members, kvorum)
     first = cluster[0]
     first.stop()
-    Manifest(first.data_dir / "member").path.unlink()
-    damage_log(first)
+    DataDirManifest(first.data_dir / "member").path.unlink()
+    corrupt_wal(first)
     first.spawn()
-    assert "list them in --initial-cluster" in refusal(first)
-    first.flags.append(f"--initial-cluster={cluster[-1].initial}")
+    assert "list them in --initial-cluster" in wait_for_fatal_error(first)
+    first.flags.append(f"--initial-cluster={cluster[-1].initial_cluster}")
     first.start()
-    agree(cluster)
+    assert_same_data(cluster)
 
 
-def test_an_interrupted_rejoin_keeps_the_original_files(tmp_path: Path) -> None:
+def test_interrupted_rejoin_keeps_original_files(tmp_path: Path) -> None:
     config = ServerConfig(data_dir=str(tmp_path))
-    own, other = (ClusterMember(MemberID(n), (f"http://127.0.0.1:{n}",)) for n in (1, 2))
+    local, other = (ClusterMember(MemberID(n), (f"http://127.0.0.1:{n}",)) for n in (1, 2))
     for content in ("original", "second attempt", "third attempt"):
         (tmp_path / "member" / "wal").mkdir(parents=True)
         (tmp_path / "member" / "wal" / f"{0:016x}-{0:016x}.wal").touch()
         (tmp_path / "member" / "file").write_text(content)
-        prepare_to_join(config, ClusterView(other.peer_urls[0], 7, [own, other], own))
+        prepare_to_rejoin(config, ClusterView(other.peer_urls[0], 7, [local, other], local))
     assert (tmp_path / "member.damaged" / "file").read_text() == "original"

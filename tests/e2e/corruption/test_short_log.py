@@ -11,179 +11,194 @@ from pathlib import Path
 import pytest
 
 from kvorum.member.backend import Bucket
-from kvorum.member.server.apply.meta import CONSISTENT_INDEX
-from kvorum.member.server.repair.applied_file import AppliedFile
-from kvorum.member.server.repair.manifest import Manifest
+from kvorum.member.server.apply.meta import CONSISTENT_INDEX_KEY
+from kvorum.member.server.repair.applied_file import AppliedIndexFile
+from kvorum.member.server.repair.manifest import DataDirManifest
 from kvorum.member.server.repair.service import ABSTAIN_SECONDS
 from tests.e2e.corruption.clusters import (
-    PAGE,
-    agree,
-    filled_cluster,
-    overwrite,
-    pages_with,
-    refusal,
-    run_advice,
-    value,
+    PAGE_BYTES,
+    assert_same_data,
+    find_pages_containing,
+    make_value,
+    overwrite_database_bytes,
+    run_suggested_command,
+    start_populated_cluster,
+    wait_for_fatal_error,
 )
-from tests.harness.cluster import call, join, leader_first, paused, roles
-from tests.harness.forked import run_tool
-from tests.harness.member import Member, MemberFactory
+from tests.harness.cluster import (
+    call_member,
+    get_learner_flags,
+    join_cluster,
+    pause_members,
+    sort_leader_first,
+)
+from tests.harness.forked import run_cli_tool
+from tests.harness.member import MemberFactory, MemberProcess
 from tests.harness.ports import free_port
 from tests.harness.rpc import MEMBER_UPDATE, MOVE_LEADER, PUT, RANGE, STATUS
 from tests.harness.wait import wait_for
-from tests.harness.wal_damage import copy_folder
+from tests.harness.wal_damage import copy_sparse_directory
 
 
-def zero_pages(member: Member, text: bytes) -> None:
-    for at in pages_with(member, text):
-        overwrite(member, at, bytes(PAGE))
+def zero_pages_containing(member: MemberProcess, text: bytes) -> None:
+    for offset in find_pages_containing(member, text):
+        overwrite_database_bytes(member, offset, bytes(PAGE_BYTES))
 
 
-DAMAGE: dict[str, Callable[[Member, bytes], object]] = {
-    "missing": lambda member, _: member.database().unlink(),
-    "empty": lambda member, _: os.truncate(member.database(), 0),
-    "older": lambda member, older: member.database().write_bytes(older),
-    "no meta pages": lambda member, _: overwrite(member, 0, bytes(2 * PAGE)),
-    "no applied index": lambda member, _: zero_pages(member, CONSISTENT_INDEX),
+DATABASE_CORRUPTIONS: dict[str, Callable[[MemberProcess, bytes], object]] = {
+    "missing": lambda member, _: member.database_path().unlink(),
+    "empty": lambda member, _: os.truncate(member.database_path(), 0),
+    "older": lambda member, older: member.database_path().write_bytes(older),
+    "no meta pages": lambda member, _: overwrite_database_bytes(member, 0, bytes(2 * PAGE_BYTES)),
+    "no applied index": lambda member, _: zero_pages_containing(member, CONSISTENT_INDEX_KEY),
 }
 """What can happen to a database, given an older copy of it."""
 
 
-def roll_back_log(member: Member) -> bytes:
+def roll_back_wal(member: MemberProcess) -> bytes:
     """Make a member's log forget the key ``late``. Return the database from before that write."""
-    filled_cluster([member])
+    start_populated_cluster([member])
     member.stop()
     [log] = member.wal_files()
-    older_log, older_database = log.read_bytes(), member.database().read_bytes()
-    call(member.start(), PUT, key=b"late")
+    older_log, older_database = log.read_bytes(), member.database_path().read_bytes()
+    call_member(member.start(), PUT, key=b"late")
     member.stop()
     log.write_bytes(older_log)
-    (member.database().parent / "index.mdb").unlink(missing_ok=True)
+    (member.database_path().parent / "index.mdb").unlink(missing_ok=True)
     return older_database
 
 
-@pytest.mark.parametrize("damage", DAMAGE)
-def test_the_loss_is_reported_although_the_database_cannot_show_it(
-    members: MemberFactory, kvorum: Path, damage: str
+@pytest.mark.parametrize("corruption", DATABASE_CORRUPTIONS)
+def test_wal_rollback_is_reported_despite_corrupt_database(
+    members: MemberFactory, kvorum: Path, corruption: str
 ) -> None:
     member = members(kvorum)
-    DAMAGE[damage](member, roll_back_log(member))
+    DATABASE_CORRUPTIONS[corruption](member, roll_back_wal(member))
     for _ in range(2):  # a refused start must not destroy the evidence
         member.spawn()
-        explanation = refusal(member)
-        assert "The writes after the end of the log are lost" in explanation
-    run_advice(explanation)
-    agree([member.start()])
-    assert not call(member, RANGE, key=b"late").kvs
+        message = wait_for_fatal_error(member)
+        assert "The writes after the end of the log are lost" in message
+    run_suggested_command(message)
+    assert_same_data([member.start()])
+    assert not call_member(member, RANGE, key=b"late").kvs
 
 
-def test_a_rebuild_does_not_hide_a_short_log(members: MemberFactory, kvorum: Path) -> None:
+def test_rebuild_does_not_hide_wal_rollback(members: MemberFactory, kvorum: Path) -> None:
     member = members(kvorum)
-    roll_back_log(member)
-    zero_pages(member, value(7))
+    roll_back_wal(member)
+    zero_pages_containing(member, make_value(7))
     member.spawn()
-    assert "the log is damaged, too" in refusal(member)
+    assert "the log is damaged, too" in wait_for_fatal_error(member)
 
 
-def test_an_incomplete_log_is_not_suggested(members: MemberFactory, kvorum: Path) -> None:
+def test_rebuild_from_incomplete_wal_is_not_suggested(members: MemberFactory, kvorum: Path) -> None:
     member = members(kvorum)
-    roll_back_log(member)
-    Manifest(member.data_dir / "member").update(log_is_complete=False)
-    os.truncate(member.database(), 0)
+    roll_back_wal(member)
+    DataDirManifest(member.data_dir / "member").update(log_is_complete=False)
+    os.truncate(member.database_path(), 0)
     member.spawn()
-    assert "To continue, restore a backup" in refusal(member)
+    assert "To continue, restore a backup" in wait_for_fatal_error(member)
 
 
-def test_the_tools_notice_that_both_files_were_rolled_back(
+def test_kvorumutl_detects_rollback_of_wal_and_database(
     members: MemberFactory, kvorum: Path
 ) -> None:
     member = members(kvorum)
-    DAMAGE["older"](member, roll_back_log(member))
-    assert "was applied" in run_tool(["kvorumutl", "verify", str(member.data_dir)], {}).out
-    migrated = run_tool(["kvorumutl", "migrate", "--to-etcd", f"--data-dir={member.data_dir}"], {})
-    assert "the database is older than" in migrated.errors
+    DATABASE_CORRUPTIONS["older"](member, roll_back_wal(member))
+    assert "was applied" in run_cli_tool(["kvorumutl", "verify", str(member.data_dir)], {}).stdout
+    migrated = run_cli_tool(
+        ["kvorumutl", "migrate", "--to-etcd", f"--data-dir={member.data_dir}"], {}
+    )
+    assert "the database is older than" in migrated.stderr
 
 
-def test_a_damaged_applied_file_is_ignored(tmp_path: Path) -> None:
-    file = AppliedFile(str(tmp_path))
-    file.record([(Bucket.META, {CONSISTENT_INDEX: (1234).to_bytes(8, "big")})])
+def test_corrupt_applied_index_file_is_ignored(tmp_path: Path) -> None:
+    file = AppliedIndexFile(str(tmp_path))
+    file.write_index([(Bucket.META, {CONSISTENT_INDEX_KEY: (1234).to_bytes(8, "big")})])
     intact = file.path.read_bytes()
-    assert file.read() == 1234
-    for at in range(len(intact)):
+    assert file.read_index() == 1234
+    for offset in range(len(intact)):
         flipped = (
-            intact[:at] + bytes([intact[at] ^ 1 << bit]) + intact[at + 1 :] for bit in range(8)
+            intact[:offset] + bytes([intact[offset] ^ 1 << bit]) + intact[offset + 1 :]
+            for bit in range(8)
         )
-        for content in (intact[:at], *flipped):
+        for content in (intact[:offset], *flipped):
             file.path.write_bytes(content)
-            assert file.read() == 0
+            assert file.read_index() == 0
 
 
-def test_a_member_asks_a_witness_that_has_moved(three: list[Member]) -> None:
+def test_rollback_is_detected_through_peer_with_changed_url(
+    three_members: list[MemberProcess],
+) -> None:
     """Its own member list has the former URL of the only member that knows of the lost writes."""
-    rolled_back, witness, behind = leader_first(three)
-    behind.stop()
-    with paused(rolled_back):
-        copy_folder(rolled_back.data_dir, rolled_back.folder / "older")
-    id, witness.peer_port = call(witness, STATUS).header.member_id, free_port()
-    call(rolled_back, MEMBER_UPDATE, ID=id, peerURLs=[witness.peer_url])
-    witness.stop()
+    rolled_back, up_to_date, lagging = sort_leader_first(three_members)
+    lagging.stop()
+    with pause_members(rolled_back):
+        copy_sparse_directory(rolled_back.data_dir, rolled_back.directory / "older")
+    id, up_to_date.peer_port = call_member(up_to_date, STATUS).header.member_id, free_port()
+    call_member(rolled_back, MEMBER_UPDATE, ID=id, peerURLs=[up_to_date.peer_url])
+    up_to_date.stop()
     # As a follower that does not campaign, it only reveals its URL when it opens a stream.
-    witness.flags.append("--election-timeout=50000")
-    witness.start()
-    call(leader_first([rolled_back, witness])[0], MOVE_LEADER, targetID=id)
-    call(witness, PUT, key=b"late")
-    former_leader = call(rolled_back, STATUS).header.member_id
-    call(witness, MOVE_LEADER, targetID=former_leader)
+    up_to_date.flags.append("--election-timeout=50000")
+    up_to_date.start()
+    call_member(sort_leader_first([rolled_back, up_to_date])[0], MOVE_LEADER, targetID=id)
+    call_member(up_to_date, PUT, key=b"late")
+    former_leader = call_member(rolled_back, STATUS).header.member_id
+    call_member(up_to_date, MOVE_LEADER, targetID=former_leader)
     rolled_back.kill()
-    copy_folder(rolled_back.folder / "older", rolled_back.data_dir)
+    copy_sparse_directory(rolled_back.directory / "older", rolled_back.data_dir)
     rolled_back.spawn()
     wait_for(lambda: f"but member {id:x} has received" in rolled_back.log_text(), "the detection")
 
 
-def test_starting_members_give_a_silent_one_time_to_connect(three: list[Member]) -> None:
-    for member in three:
+def test_starting_members_delay_election_for_unreachable_peer(
+    three_members: list[MemberProcess],
+) -> None:
+    for member in three_members:
         member.kill()
-    began = time.monotonic()
-    for member in three[:2]:
+    started_at = time.monotonic()
+    for member in three_members[:2]:
         member.flags += ["--heartbeat-interval=20", "--election-timeout=100"]
         member.spawn()
-    three[0].wait_ready()
-    assert time.monotonic() - began > ABSTAIN_SECONDS
+    three_members[0].wait_ready()
+    assert time.monotonic() - started_at > ABSTAIN_SECONDS
 
 
-def test_a_member_without_its_directory_rejoins_a_cluster_that_has_grown(
-    three: list[Member], members: MemberFactory, kvorum: Path
+def test_member_without_data_dir_rejoins_grown_cluster(
+    three_members: list[MemberProcess], members: MemberFactory, kvorum: Path
 ) -> None:
-    join(members(kvorum, name="later"), three, is_learner=True)
-    before, victim = roles(three[0]), three[1]
+    join_cluster(members(kvorum, name="later"), three_members, is_learner=True)
+    before, victim = get_learner_flags(three_members[0]), three_members[1]
     victim.stop()
     shutil.rmtree(victim.data_dir)
     victim.flags.append("--initial-cluster-state=existing")
     victim.start(timeout=60)
-    agree(three)
-    assert roles(three[0]) == before
+    assert_same_data(three_members)
+    assert get_learner_flags(three_members[0]) == before
 
 
-def test_an_earlier_manifest_does_not_hide_the_other_members(three: list[Member]) -> None:
-    victim = three[0]
+def test_stale_manifest_does_not_hide_peers(three_members: list[MemberProcess]) -> None:
+    victim = three_members[0]
     victim.stop()
-    Manifest(victim.data_dir / "member").update(peer_urls=[])
+    DataDirManifest(victim.data_dir / "member").update(peer_urls=[])
     shutil.rmtree(victim.wal_dir())
     victim.start(timeout=60)
-    agree(three)
+    assert_same_data(three_members)
 
 
-def test_the_survivor_with_the_most_writes_is_suggested(
+def test_recovery_advice_names_most_up_to_date_survivor(
     members: MemberFactory, kvorum: Path
 ) -> None:
-    five = filled_cluster([members(kvorum, name=f"m{number}") for number in range(5)])
-    *lost, one, other = leader_first(five)
-    behind, current = sorted((one, other), key=lambda each: call(each, STATUS).header.member_id)
-    behind.stop()
-    call(current, PUT, key=b"acknowledged")
+    cluster = start_populated_cluster([members(kvorum, name=f"m{number}") for number in range(5)])
+    *lost, first, second = sort_leader_first(cluster)
+    lagging, current = sorted(
+        (first, second), key=lambda peer: call_member(peer, STATUS).header.member_id
+    )
+    lagging.stop()
+    call_member(current, PUT, key=b"acknowledged")
     for member in lost:
         member.kill()
-    behind.spawn()
+    lagging.spawn()
     shutil.rmtree(lost[0].wal_dir())
     lost[0].spawn()
-    assert f"restart {current.name} once with --force-new-cluster" in refusal(lost[0])
+    assert f"restart {current.name} once with --force-new-cluster" in wait_for_fatal_error(lost[0])

@@ -11,13 +11,21 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
-from tests.e2e.crash.history import Event, Grant, Op, Outcome, Pair, Read, Watched
+from tests.e2e.crash.history import (
+    KeyState,
+    LeaseGrantOp,
+    ReadOp,
+    RequestOutcome,
+    StoreEvent,
+    WatchHistory,
+    WriteOp,
+)
 
-_GRACE = 2  # a new leader adds an election timeout to every lease
+_LEASE_GRACE_SECONDS = 2  # a new leader adds an election timeout to every lease
 
 
 @dataclass(slots=True)
-class Model:
+class StoreModel:
     """The store as its log describes it, replayed from the start.
 
     Keeps every version of every key: ``versions[key]`` is in revision order, with None where the
@@ -25,42 +33,42 @@ class Model:
     """
 
     revision: int = 1
-    versions: dict[bytes, list[tuple[int, Pair | None]]] = field(
+    versions: dict[bytes, list[tuple[int, KeyState | None]]] = field(
         default_factory=lambda: defaultdict(list)
     )
     leases: dict[int, int] = field(default_factory=dict)
 
-    def at(self, key: bytes, revision: int) -> Pair | None:
+    def get_at_revision(self, key: bytes, revision: int) -> KeyState | None:
         history = self.versions.get(key, [])
-        place = bisect_right(history, revision, key=lambda version: version[0])
-        return history[place - 1][1] if place else None
+        index = bisect_right(history, revision, key=lambda version: version[0])
+        return history[index - 1][1] if index else None
 
-    def live(self) -> dict[bytes, Pair]:
+    def get_live_keys(self) -> dict[bytes, KeyState]:
         newest = ((key, history[-1][1]) for key, history in self.versions.items() if history)
-        return {key: pair for key, pair in newest if pair is not None}
+        return {key: state for key, state in newest if state is not None}
 
-    def attached(self, lease: int, revision: int) -> set[bytes]:
+    def get_lease_keys(self, lease: int, revision: int) -> set[bytes]:
         """Keys that hang on ``lease`` at ``revision``."""
-        found = set()
+        keys = set()
         for key in self.versions:
-            pair = self.at(key, revision)
-            if pair is not None and pair.lease == lease:
-                found.add(key)
-        return found
+            state = self.get_at_revision(key, revision)
+            if state is not None and state.lease == lease:
+                keys.add(key)
+        return keys
 
 
-def replay(model: Model, events: Sequence[Event]) -> list[str]:
+def replay_events(model: StoreModel, events: Sequence[StoreEvent]) -> list[str]:
     """Apply the events that follow the model's revision: no hole, right counters in each pair."""
-    wrong = []
+    violations = []
     for event in events:
         if event.revision not in (model.revision, model.revision + 1):
-            wrong.append(f"hole: revision {event.revision} follows {model.revision}")
+            violations.append(f"hole: revision {event.revision} follows {model.revision}")
         model.revision = max(model.revision, event.revision)
-        wrong += _replay_one(model, event)
-    return wrong
+        violations += _replay_event(model, event)
+    return violations
 
 
-def _replay_one(model: Model, event: Event) -> list[str]:
+def _replay_event(model: StoreModel, event: StoreEvent) -> list[str]:
     history = model.versions[event.key]
     before = history[-1][1] if history else None
     if history and history[-1][0] == event.revision:
@@ -71,42 +79,51 @@ def _replay_one(model: Model, event: Event) -> list[str]:
     created, version = (event.revision, 1)
     if before is not None:
         created, version = before.create_revision, before.version + 1
-    pair = Pair(event.value, event.create_revision, event.revision, event.version, event.lease)
-    history.append((event.revision, pair))
+    state = KeyState(event.value, event.create_revision, event.revision, event.version, event.lease)
+    history.append((event.revision, state))
     if (event.create_revision, event.version) == (created, version):
         return []
     return [f"{event}: created {created}, version {version} expected"]
 
 
-def check_ops(model: Model, ops: Sequence[Op], events: Sequence[Event]) -> list[str]:
+def check_writes(
+    model: StoreModel, ops: Sequence[WriteOp], events: Sequence[StoreEvent]
+) -> list[str]:
     """Every acknowledged write is there whole, every other one whole or not at all, no stranger.
 
     ``model`` has replayed ``events``. Sets ``revision`` of unanswered operations that happened.
     """
-    by_revision: dict[int, list[Event]] = defaultdict(list)
+    by_revision: dict[int, list[StoreEvent]] = defaultdict(list)
     for event in events:
         by_revision[event.revision].append(event)
-    owners: dict[int, Op] = {}
-    wrong = []
-    for op in sorted(ops, key=lambda op: op.outcome is not Outcome.ACKED):
-        wrong += _place(model, op, by_revision, owners)
-    strangers = sorted(by_revision.keys() - owners.keys())
-    return wrong + [f"nobody wrote {by_revision[revision]}" for revision in strangers]
+    owners: dict[int, WriteOp] = {}
+    violations = []
+    for op in sorted(ops, key=lambda op: op.outcome is not RequestOutcome.ACKED):
+        violations += _match_write_to_revision(model, op, by_revision, owners)
+    unexplained = sorted(by_revision.keys() - owners.keys())
+    return violations + [f"nobody wrote {by_revision[revision]}" for revision in unexplained]
 
 
-def _place(
-    model: Model, op: Op, by_revision: dict[int, list[Event]], owners: dict[int, Op]
+def _match_write_to_revision(
+    model: StoreModel,
+    op: WriteOp,
+    by_revision: dict[int, list[StoreEvent]],
+    owners: dict[int, WriteOp],
 ) -> list[str]:
     """Find the revision that ``op`` made, and compare all of it."""
     revision = op.revision
-    if op.outcome is not Outcome.ACKED or op.revokes:
-        revision = _find(model, op, by_revision, owners)
-    if op.outcome is Outcome.ACKED and op.revokes and model.attached(op.revokes, op.revision):
+    if op.outcome is not RequestOutcome.ACKED or op.revokes:
+        revision = _find_write_revision(model, op, by_revision, owners)
+    if (
+        op.outcome is RequestOutcome.ACKED
+        and op.revokes
+        and model.get_lease_keys(op.revokes, op.revision)
+    ):
         return [f"lost: {op}"]  # its answer names the store's revision, be it its own or not
     if revision == 0:
         op.revision = 0
         return []
-    if op.outcome is Outcome.REFUSED:
+    if op.outcome is RequestOutcome.REJECTED:
         return [f"{op} was refused, and yet is revision {revision}"]
     if revision in owners:
         return [f"{op} and {owners[revision]} are both revision {revision}"]
@@ -114,10 +131,15 @@ def _place(
         return [f"lost: {op}"]
     owners[revision] = op
     op.revision = revision
-    return _compare(model, op, by_revision[revision])
+    return _compare_write_to_events(model, op, by_revision[revision])
 
 
-def _find(model: Model, op: Op, by_revision: dict[int, list[Event]], owners: dict[int, Op]) -> int:
+def _find_write_revision(
+    model: StoreModel,
+    op: WriteOp,
+    by_revision: dict[int, list[StoreEvent]],
+    owners: dict[int, WriteOp],
+) -> int:
     """The revision of an operation that nobody confirmed: by its values, which are unique."""
     values = set(op.puts.values())
     for revision, events in by_revision.items():
@@ -127,144 +149,151 @@ def _find(model: Model, op: Op, by_revision: dict[int, list[Event]], owners: dic
         return 0
     for revision, events in by_revision.items():
         keys = {event.key for event in events if event.value is None}
-        if revision not in owners and keys and keys == _deletions(model, op, revision):
+        if revision not in owners and keys and keys == _get_deleted_keys(model, op, revision):
             return revision
     return 0
 
 
-def _deletions(model: Model, op: Op, revision: int) -> set[bytes]:
+def _get_deleted_keys(model: StoreModel, op: WriteOp, revision: int) -> set[bytes]:
     """The keys that ``op`` deletes if it is ``revision``: those that are there just before."""
     if op.revokes:
-        return model.attached(op.revokes, revision - 1)
-    return {key for key in op.deletes if model.at(key, revision - 1) is not None}
+        return model.get_lease_keys(op.revokes, revision - 1)
+    return {key for key in op.deletes if model.get_at_revision(key, revision - 1) is not None}
 
 
-def _compare(model: Model, op: Op, events: Sequence[Event]) -> list[str]:
-    found = {event.key: event.value for event in events}
-    due: dict[bytes, bytes | None] = dict(op.puts)
-    due.update(dict.fromkeys(_deletions(model, op, events[0].revision)))
+def _compare_write_to_events(
+    model: StoreModel, op: WriteOp, events: Sequence[StoreEvent]
+) -> list[str]:
+    actual = {event.key: event.value for event in events}
+    expected: dict[bytes, bytes | None] = dict(op.puts)
+    expected.update(dict.fromkeys(_get_deleted_keys(model, op, events[0].revision)))
     leases = {event.lease for event in events if event.value is not None}
-    if found != due:
-        return [f"half: {op} became {found} instead of {due}"]
+    if actual != expected:
+        return [f"half: {op} became {actual} instead of {expected}"]
     if leases - {op.lease}:
         return [f"{op} hangs on leases {leases}"]
     return []
 
 
-def check_order(ops: Iterable[Op]) -> list[str]:
+def check_real_time_order(ops: Iterable[WriteOp]) -> list[str]:
     """What ended before another began has the lower revision."""
-    placed = [op for op in ops if op.revision]
-    ended = sorted(placed, key=lambda op: op.returned)
-    wrong = []
-    highest: Op | None = None
-    place = 0
-    for op in sorted(placed, key=lambda op: op.invoked):
-        while place < len(ended) and ended[place].returned < op.invoked:
-            if highest is None or ended[place].revision > highest.revision:
-                highest = ended[place]
-            place += 1
+    applied = [op for op in ops if op.revision]
+    by_return_time = sorted(applied, key=lambda op: op.returned)
+    violations = []
+    highest: WriteOp | None = None
+    index = 0
+    for op in sorted(applied, key=lambda op: op.invoked):
+        while index < len(by_return_time) and by_return_time[index].returned < op.invoked:
+            if highest is None or by_return_time[index].revision > highest.revision:
+                highest = by_return_time[index]
+            index += 1
         if highest is not None and highest.revision >= op.revision:
-            wrong.append(f"order: {op} began after {highest} had ended")
-    return wrong
+            violations.append(f"order: {op} began after {highest} had ended")
+    return violations
 
 
-def check_reads(model: Model, reads: Iterable[Read], ops: Iterable[Op]) -> list[str]:
+def check_reads(model: StoreModel, reads: Iterable[ReadOp], ops: Iterable[WriteOp]) -> list[str]:
     """A read shows the store at its revision, which holds all that had been acknowledged."""
     acked = sorted(
-        (op for op in ops if op.revision and op.outcome is Outcome.ACKED),
+        (op for op in ops if op.revision and op.outcome is RequestOutcome.ACKED),
         key=lambda op: op.returned,
     )
-    wrong = []
+    violations = []
     newest = 0
-    place = 0
+    index = 0
     for read in sorted(reads, key=lambda read: read.invoked):
-        while place < len(acked) and acked[place].returned < read.invoked:
-            newest = max(newest, acked[place].revision)
-            place += 1
+        while index < len(acked) and acked[index].returned < read.invoked:
+            newest = max(newest, acked[index].revision)
+            index += 1
         if read.revision < newest:
-            wrong.append(f"stale: {read} after revision {newest} was acknowledged")
-        if model.at(read.key, read.revision) != read.pair:
-            there = model.at(read.key, read.revision)
-            wrong.append(f"dirty: {read}, but the log says {there}")
-    return wrong
+            violations.append(f"stale: {read} after revision {newest} was acknowledged")
+        if model.get_at_revision(read.key, read.revision) != read.state:
+            expected = model.get_at_revision(read.key, read.revision)
+            violations.append(f"dirty: {read}, but the log says {expected}")
+    return violations
 
 
-def check_watch(watch: Watched, events: Sequence[Event]) -> list[str]:
+def check_watch_events(watch: WatchHistory, events: Sequence[StoreEvent]) -> list[str]:
     """A resumed watch has seen every event of its range once, in order."""
-    due = [event for event in events if watch.covers(event.key)]
-    if watch.events == due:
+    expected = [event for event in events if watch.covers_key(event.key)]
+    if watch.events == expected:
         return []
-    for number, (seen, wanted) in enumerate(zip(watch.events, due, strict=False)):
-        if seen != wanted:
-            return [f"watch {watch.name}, event {number}: {seen} instead of {wanted}"]
-    return [f"watch {watch.name} has {len(watch.events)} events instead of {len(due)}"]
+    for number, (actual, expected_event) in enumerate(zip(watch.events, expected, strict=False)):
+        if actual != expected_event:
+            return [f"watch {watch.name}, event {number}: {actual} instead of {expected_event}"]
+    return [f"watch {watch.name} has {len(watch.events)} events instead of {len(expected)}"]
 
 
-def check_state(model: Model, live: dict[bytes, Pair], revision: int) -> list[str]:
+def check_final_state(model: StoreModel, live: dict[bytes, KeyState], revision: int) -> list[str]:
     """What can be read now is what the log leads to."""
-    wrong = []
+    violations = []
     if revision != model.revision:
-        wrong.append(f"the store is at {revision}, its log ends at {model.revision}")
-    expected = model.live()
+        violations.append(f"the store is at {revision}, its log ends at {model.revision}")
+    expected = model.get_live_keys()
     for key in sorted(expected.keys() | live.keys()):
         if expected.get(key) != live.get(key):
-            wrong.append(f"{key!r} is {live.get(key)} instead of {expected.get(key)}")
-    return wrong
+            violations.append(f"{key!r} is {live.get(key)} instead of {expected.get(key)}")
+    return violations
 
 
 @dataclass(slots=True)
-class LeaseView:
+class LeaseStatus:
     """What the server says of one lease: its granted time, the time left, its keys."""
 
-    granted: int
-    left: int
+    granted_ttl: int
+    remaining_ttl: int
     keys: set[bytes]
 
 
 def check_leases(
-    model: Model, grants: Iterable[Grant], revokes: Iterable[Op], leases: dict[int, LeaseView]
+    model: StoreModel,
+    grants: Iterable[LeaseGrantOp],
+    revokes: Iterable[WriteOp],
+    leases: dict[int, LeaseStatus],
 ) -> list[str]:
     """Granted leases live, with their keys and their time; revoked ones are gone.
 
     ``grants`` and ``revokes`` are those of this epoch; older leases are in the model. What was
     left open is taken from the server from now on.
     """
-    wrong = []
-    settled = dict(model.leases)
+    violations = []
+    expected = dict(model.leases)
     for grant in grants:
-        if grant.outcome is Outcome.ACKED or grant.lease in leases:
-            settled[grant.lease] = grant.ttl
+        if grant.outcome is RequestOutcome.ACKED or grant.lease in leases:
+            expected[grant.lease] = grant.ttl
     for op in revokes:
-        if op.outcome is Outcome.ACKED or op.revokes not in leases:
-            settled.pop(op.revokes, None)
-    if settled.keys() != leases.keys():
-        lost, strange = settled.keys() - leases.keys(), leases.keys() - settled.keys()
-        wrong.append(f"leases lost: {sorted(lost)}, unexpected: {sorted(strange)}")
-    for lease in settled.keys() & leases.keys():
-        wrong += _check_lease(model, lease, settled[lease], leases[lease])
-    model.leases = {lease: settled[lease] for lease in settled.keys() & leases.keys()}
-    return wrong
+        if op.outcome is RequestOutcome.ACKED or op.revokes not in leases:
+            expected.pop(op.revokes, None)
+    if expected.keys() != leases.keys():
+        lost, unexpected = expected.keys() - leases.keys(), leases.keys() - expected.keys()
+        violations.append(f"leases lost: {sorted(lost)}, unexpected: {sorted(unexpected)}")
+    for lease in expected.keys() & leases.keys():
+        violations += _check_lease(model, lease, expected[lease], leases[lease])
+    model.leases = {lease: expected[lease] for lease in expected.keys() & leases.keys()}
+    return violations
 
 
-def _check_lease(model: Model, lease: int, ttl: int, view: LeaseView) -> list[str]:
-    keys = model.attached(lease, model.revision)
-    wrong = []
-    if view.granted != ttl or not 0 < view.left <= ttl + _GRACE:
-        wrong.append(f"lease {lease}: {view.left} s of {view.granted} left, granted were {ttl}")
-    if view.keys != keys:
-        wrong.append(f"lease {lease} has keys {sorted(view.keys)} instead of {sorted(keys)}")
-    return wrong
+def _check_lease(model: StoreModel, lease: int, ttl: int, status: LeaseStatus) -> list[str]:
+    keys = model.get_lease_keys(lease, model.revision)
+    violations = []
+    if status.granted_ttl != ttl or not 0 < status.remaining_ttl <= ttl + _LEASE_GRACE_SECONDS:
+        violations.append(
+            f"lease {lease}: {status.remaining_ttl} s of {status.granted_ttl} left, granted were {ttl}"
+        )
+    if status.keys != keys:
+        violations.append(f"lease {lease} has keys {sorted(status.keys)} instead of {sorted(keys)}")
+    return violations
 
 
-def check_unchanged(
-    known: dict[int, list[Event]], events: Iterable[Event], compacted: int
+def check_history_unchanged(
+    previous: dict[int, list[StoreEvent]], events: Iterable[StoreEvent], compacted: int
 ) -> list[str]:
     """History that was read before is the same now, as far as it is not compacted."""
-    now: dict[int, list[Event]] = defaultdict(list)
+    current: dict[int, list[StoreEvent]] = defaultdict(list)
     for event in events:
-        now[event.revision].append(event)
-    wrong = []
-    for revision, before in known.items():
-        if revision > compacted and now.get(revision) != before:
-            wrong.append(f"revision {revision} was {before}, is now {now.get(revision)}")
-    return wrong
+        current[event.revision].append(event)
+    violations = []
+    for revision, before in previous.items():
+        if revision > compacted and current.get(revision) != before:
+            violations.append(f"revision {revision} was {before}, is now {current.get(revision)}")
+    return violations

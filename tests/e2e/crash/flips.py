@@ -14,182 +14,190 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from tests.harness.member import Member, MemberExited
-from tests.harness.rpc import HASH_KV, MOVE_LEADER, PUT, RANGE, STATUS, Client, RpcFailed
+from tests.harness.member import MemberExitedError, MemberProcess
+from tests.harness.rpc import HASH_KV, MOVE_LEADER, PUT, RANGE, STATUS, GrpcClient, RpcFailedError
 from tests.harness.wait import wait_for
 
-KEYS = 200
-USED = 4 << 20
+KEY_COUNT = 200
+FLIP_RANGE_BYTES = 4 << 20
 """Bytes at the start of a file that are flipped: most of a log's segment is unused."""
-STARTS = 8
+MAX_START_ATTEMPTS = 8
 """A start may find another damaged file each time."""
 
 
-class Load(threading.Thread):
+class WorkloadThread(threading.Thread):
     """Writes different values, and remembers what may be read."""
 
-    def __init__(self, members: Sequence[Member], chance: random.Random) -> None:
+    def __init__(self, members: Sequence[MemberProcess], rng: random.Random) -> None:
         super().__init__(daemon=True)
         self.written: dict[bytes, list[bytes]] = defaultdict(list)
         self.acknowledged: dict[bytes, int] = {}
         """For each key, the place of its last acknowledged value in ``written``."""
-        self.wrong: list[str] = []
-        self.reads = 0
+        self.violations: list[str] = []
+        self.read_count = 0
         self._members = members
-        self._chance = chance
+        self._rng = rng
         self._stopping = threading.Event()
 
     def run(self) -> None:
-        clients = [Client(member.endpoint) for member in self._members]
+        clients = [GrpcClient(member.endpoint) for member in self._members]
         number = 0
         while not self._stopping.is_set():
             number += 1
-            key = b"k%03d" % self._chance.randrange(KEYS)
+            key = b"k%03d" % self._rng.randrange(KEY_COUNT)
             value = b"%d-" % number * 30
             self.written[key].append(value)
-            place = len(self.written[key]) - 1
+            index = len(self.written[key]) - 1
             try:
-                self._chance.choice(clients).call(PUT, key=key, value=value, timeout=5)
-                self.acknowledged[key] = place
-            except RpcFailed:
+                self._rng.choice(clients).call(PUT, key=key, value=value, timeout=5)
+                self.acknowledged[key] = index
+            except RpcFailedError:
                 pass  # it may have been written nevertheless
-            self._read(self._chance.choice(clients))
+            self._read_and_verify(self._rng.choice(clients))
         for client in clients:
             client.close()
 
-    def _read(self, client: Client) -> None:
-        key = b"k%03d" % self._chance.randrange(KEYS)
+    def _read_and_verify(self, client: GrpcClient) -> None:
+        key = b"k%03d" % self._rng.randrange(KEY_COUNT)
         try:
-            found = client.call(RANGE, key=key, serializable=True, timeout=5).kvs
-        except RpcFailed:
+            kvs = client.call(RANGE, key=key, serializable=True, timeout=5).kvs
+        except RpcFailedError:
             return
-        self.reads += 1
-        if found and found[0].value not in self.written[key]:
-            self.wrong.append(f"{key!r}: {found[0].value[:40]!r} was never written")
+        self.read_count += 1
+        if kvs and kvs[0].value not in self.written[key]:
+            self.violations.append(f"{key!r}: {kvs[0].value[:40]!r} was never written")
 
-    def end(self) -> None:
+    def stop(self) -> None:
         self._stopping.set()
         self.join()
 
-    def check(self, member: Member) -> None:
+    def assert_no_lost_writes(self, member: MemberProcess) -> None:
         """What was acknowledged must still be there, or something later."""
-        with Client(member.endpoint) as client:
-            for key, place in self.acknowledged.items():
-                [found] = client.call(RANGE, key=key).kvs
-                assert found.value in self.written[key][place:], f"{key!r} was lost"
+        with GrpcClient(member.endpoint) as client:
+            for key, index in self.acknowledged.items():
+                [kv] = client.call(RANGE, key=key).kvs
+                assert kv.value in self.written[key][index:], f"{key!r} was lost"
 
 
-def flip(member: Member, count: int, chance: random.Random, only: str = "*") -> None:
+def flip_random_bits(
+    member: MemberProcess, count: int, rng: random.Random, file_glob: str = "*"
+) -> None:
     def list_files() -> list[Path] | None:
         try:
-            paths = (member.data_dir / "member").rglob(only)
+            paths = (member.data_dir / "member").rglob(file_glob)
             return [path for path in paths if path.is_file() and path.stat().st_size] or None
         except FileNotFoundError:
             return None  # the member is replacing a file
 
     files = wait_for(list_files, f"files of {member.name}")
     for _ in range(count):
-        path = chance.choice(files)
-        _flip(path, chance)
+        path = rng.choice(files)
+        _flip_bit_in_file(path, rng)
 
 
-def _flip(path: Path, chance: random.Random) -> None:
+def _flip_bit_in_file(path: Path, rng: random.Random) -> None:
     try:
         with path.open("r+b") as file:
             size = file.seek(0, os.SEEK_END)
             if not size:
                 return  # the member has just created it again
-            at = chance.randrange(min(USED, size))
-            file.seek(at)
+            offset = rng.randrange(min(FLIP_RANGE_BYTES, size))
+            file.seek(offset)
             byte = file.read(1)
-            file.seek(at)
-            file.write(bytes([byte[0] ^ 1 << chance.randrange(8)]))
+            file.seek(offset)
+            file.write(bytes([byte[0] ^ 1 << rng.randrange(8)]))
     except FileNotFoundError:
         pass  # the member has just replaced it
 
 
-def supervise(member: Member) -> None:
+def restart_until_running(member: MemberProcess) -> None:
     """Start a member until it runs."""
-    for attempt in range(STARTS):
+    for attempt in range(MAX_START_ATTEMPTS):
         if member.running:
             return
         try:
             member.start()
-        except MemberExited:
-            if attempt == STARTS - 1:
+        except MemberExitedError:
+            if attempt == MAX_START_ATTEMPTS - 1:
                 raise
 
 
-def agree(members: Sequence[Member], timeout: float = 60.0) -> None:
+def wait_for_equal_hashes(members: Sequence[MemberProcess], timeout: float = 60.0) -> None:
     """Wait until all members have the same hash at the same revision."""
 
-    def same() -> bool:
-        found = set()
+    def are_hashes_equal() -> bool:
+        hashes = set()
         for member in members:
-            supervise(member)
+            restart_until_running(member)
             try:
-                with Client(member.endpoint) as client:
+                with GrpcClient(member.endpoint) as client:
                     client.call(RANGE, key=b"k", timeout=10)  # linearizable, so that all is applied
-                    answer = client.call(HASH_KV, timeout=30)
-                    found.add((answer.header.revision, answer.hash))
-            except RpcFailed:
+                    response = client.call(HASH_KV, timeout=30)
+                    hashes.add((response.header.revision, response.hash))
+            except RpcFailedError:
                 return False
-        return len(found) == 1
+        return len(hashes) == 1
 
-    wait_for(same, "the same hash everywhere", timeout=timeout)
+    wait_for(are_hashes_equal, "the same hash everywhere", timeout=timeout)
 
 
-def _checked(load: Load, member: Member) -> bool:
+def _try_check_writes(workload: WorkloadThread, member: MemberProcess) -> bool:
     """Return false if a restart interrupts the check: a scrub or a read may still find damage."""
-    supervise(member)
+    restart_until_running(member)
     try:
-        load.check(member)
-    except RpcFailed as error:
+        workload.assert_no_lost_writes(member)
+    except RpcFailedError as error:
         if error.reply.code != "UNAVAILABLE":
             raise
         return False
     return True
 
 
-def lead(members: Sequence[Member], member: Member) -> Member:
+def try_transfer_leadership(
+    members: Sequence[MemberProcess], member: MemberProcess
+) -> MemberProcess:
     """Make a member the leader, if it can be."""
-    found: dict[str, Any] = {}
-    for one in members:
-        with suppress(RpcFailed), Client(one.endpoint) as client:
-            found[one.name] = client.call(STATUS, timeout=5)
-    for one in members:
-        status = found.get(one.name)
-        if status is not None and status.leader == status.header.member_id and member.name in found:
-            target = found[member.name].header.member_id
-            with suppress(RpcFailed), Client(one.endpoint) as client:
+    statuses: dict[str, Any] = {}
+    for peer in members:
+        with suppress(RpcFailedError), GrpcClient(peer.endpoint) as client:
+            statuses[peer.name] = client.call(STATUS, timeout=5)
+    for peer in members:
+        status = statuses.get(peer.name)
+        if (
+            status is not None
+            and status.leader == status.header.member_id
+            and member.name in statuses
+        ):
+            target = statuses[member.name].header.member_id
+            with suppress(RpcFailedError), GrpcClient(peer.endpoint) as client:
                 client.call(MOVE_LEADER, targetID=target, timeout=5)
     return member
 
 
-def run(
-    members: Sequence[Member],
-    choose: Callable[[int], Member],
+def run_bit_flip_rounds(
+    members: Sequence[MemberProcess],
+    choose_victim: Callable[[int], MemberProcess],
     *,
     rounds: int,
-    flips: int,
+    flips_per_round: int,
     seed: int,
-    only: str = "*",
-) -> Load:
-    """Flip bits in each round, in the files ``only`` of the member that ``choose`` returns."""
-    chance = random.Random(seed)
-    load = Load(members, random.Random(seed + 1))
-    load.start()
+    file_glob: str = "*",
+) -> WorkloadThread:
+    """Flip bits in each round, in the files ``file_glob`` of the member that ``choose_victim`` returns."""
+    rng = random.Random(seed)
+    workload = WorkloadThread(members, random.Random(seed + 1))
+    workload.start()
     for number in range(rounds):
-        member = choose(number)
-        if chance.random() < 0.5:
+        member = choose_victim(number)
+        if rng.random() < 0.5:
             member.kill()
-        flip(member, flips, chance, only)
+        flip_random_bits(member, flips_per_round, rng, file_glob)
         time.sleep(0.3)  # clients read from the damaged files
-        supervise(member)
-        assert not load.wrong, load.wrong[:3]
-    load.end()
-    agree(members)
+        restart_until_running(member)
+        assert not workload.violations, workload.violations[:3]
+    workload.stop()
+    wait_for_equal_hashes(members)
     for member in members:
-        wait_for(partial(_checked, load, member), f"response from {member.name}")
-    assert not load.wrong, load.wrong[:3]
-    return load
+        wait_for(partial(_try_check_writes, workload, member), f"response from {member.name}")
+    assert not workload.violations, workload.violations[:3]
+    return workload

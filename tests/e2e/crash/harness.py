@@ -10,141 +10,162 @@ from collections.abc import Callable
 from typing import Any
 
 from tests.e2e.crash import checks
-from tests.e2e.crash.checks import LeaseView, Model
-from tests.e2e.crash.history import Event, Outcome, Pair, Recorder, Watched
-from tests.e2e.crash.workload import Epoch, Mind, Watcher, make_minds, make_watches, pair_of
-from tests.harness.member import Member
-from tests.harness.rpc import HASH_KV, LEASE_LEASES, LEASE_TTL, RANGE, Client
+from tests.e2e.crash.checks import LeaseStatus, StoreModel
+from tests.e2e.crash.history import (
+    HistoryRecorder,
+    KeyState,
+    RequestOutcome,
+    StoreEvent,
+    WatchHistory,
+)
+from tests.e2e.crash.workload import (
+    ClientState,
+    WatchRecorder,
+    WorkloadEpoch,
+    convert_key_value,
+    make_client_states,
+    make_watch_histories,
+)
+from tests.harness.member import MemberProcess
+from tests.harness.rpc import HASH_KV, LEASE_LEASES, LEASE_TTL, RANGE, GrpcClient
 
-READ_SECONDS = 60.0
-ACK_SECONDS = 20.0
-MOST_ACKS = 250
+WATCH_TIMEOUT_SECONDS = 60.0
+ACK_TIMEOUT_SECONDS = 20.0
+MAX_ACKS_BEFORE_KILL = 250
 """Writes before a kill. There are some snapshots among them: the tests have flags for that."""
 
-Killer = Callable[[Epoch], None]
+CrashFunction = Callable[[WorkloadEpoch], None]
 
 
-class CrashRun:
+class CrashRunner:
     """A member with a load that knows what it was promised.
 
-    ``minds`` may be given to choose the clients; see ``workload.make_minds``.
+    ``client_states`` may be given to choose the clients; see ``workload.make_client_states``.
     """
 
-    def __init__(self, member: Member, seed: int, minds: dict[str, Mind] | None = None) -> None:
+    def __init__(
+        self, member: MemberProcess, seed: int, client_states: dict[str, ClientState] | None = None
+    ) -> None:
         self.member = member
         self.rng = random.Random(seed)
-        self.minds = make_minds(seed) if minds is None else minds
-        self.watches = make_watches()
-        self.model = Model()
-        self.known: dict[int, list[Event]] = {}
+        self.client_states = make_client_states(seed) if client_states is None else client_states
+        self.watches = make_watch_histories()
+        self.model = StoreModel()
+        self.previous_events: dict[int, list[StoreEvent]] = {}
         self.compacted = 0
-        self.asked = 0
-        self.hash: tuple[int, int, int] | None = None
+        self.compact_requested = 0
+        self.last_hash: tuple[int, int, int] | None = None
         self.acked = 0
 
-    def cycle(self, end: Killer) -> None:
-        """One epoch under load, its end by ``end``, a restart, and all checks."""
+    def run_crash_cycle(self, crash: CrashFunction) -> None:
+        """One epoch under load, its end by ``crash``, a restart, and all checks."""
         if not self.member.running:
             self.member.start()
-        recorder = Recorder()
-        recorder.compact_asked = self.asked
-        epoch = Epoch(self.member.endpoint, recorder, self.model.revision)
-        epoch.start(self.minds, self.watches)
+        recorder = HistoryRecorder()
+        recorder.compact_requested = self.compact_requested
+        epoch = WorkloadEpoch(self.member.endpoint, recorder, self.model.revision)
+        epoch.start(self.client_states, self.watches)
         try:
-            end(epoch)
+            crash(epoch)
         finally:
             epoch.join()
-        self.acked += recorder.acked
+        self.acked += recorder.ack_count
         self.member.start()
-        self.verify(recorder)
+        self.verify_history(recorder)
 
-    def verify(self, recorder: Recorder) -> None:
+    def verify_history(self, recorder: HistoryRecorder) -> None:
         """Hold the running, idle member against everything recorded; AssertionError if wrong."""
-        with Client(self.member.endpoint) as client:
-            wrong = self._settle_compaction(client, recorder)
-            wrong += self._verify(client, recorder)
-            wrong += self._check_hash(client)
-        if wrong:
-            shown = "\n".join(str(line)[:600] for line in wrong[:15])
-            raise AssertionError(f"{len(wrong)} violations:\n{shown}\n{self.member.log_tail()}")
+        with GrpcClient(self.member.endpoint) as client:
+            violations = self._check_compact_revision(client, recorder)
+            violations += self._run_history_checks(client, recorder)
+            violations += self._check_hash(client)
+        if violations:
+            summary = "\n".join(str(line)[:600] for line in violations[:15])
+            raise AssertionError(
+                f"{len(violations)} violations:\n{summary}\n{self.member.log_tail()}"
+            )
 
-    def _settle_compaction(self, client: Client, recorder: Recorder) -> list[str]:
+    def _check_compact_revision(self, client: GrpcClient, recorder: HistoryRecorder) -> list[str]:
         """Find the compact revision: at least what was acknowledged, at most what was asked."""
         acked = max(self.compacted, recorder.compacted)
-        self.asked = max(self.asked, recorder.compact_asked)
-        found = max(client.call(HASH_KV).compact_revision, 0)
-        self.compacted = found
-        if found in (acked, self.asked):
+        self.compact_requested = max(self.compact_requested, recorder.compact_requested)
+        actual = max(client.call(HASH_KV).compact_revision, 0)
+        self.compacted = actual
+        if actual in (acked, self.compact_requested):
             return []
-        return [f"compact revision {found}; acknowledged {acked}, asked {self.asked}"]
+        return [f"compact revision {actual}; acknowledged {acked}, asked {self.compact_requested}"]
 
-    def _verify(self, client: Client, recorder: Recorder) -> list[str]:
-        now = client.call(RANGE, key=b"\0", range_end=b"\0")
-        revision = now.header.revision
-        events = self.read_log(revision)
-        new = [event for event in events if event.revision > self.model.revision]
-        wrong = checks.check_unchanged(self.known, events, self.compacted)
-        wrong += checks.replay(self.model, new)
-        wrong += checks.check_ops(self.model, recorder.ops, new)
-        wrong += checks.check_order(recorder.ops)
-        wrong += checks.check_reads(self.model, recorder.reads, recorder.ops)
-        live: dict[bytes, Pair] = {kv.key: pair_of(kv) for kv in now.kvs}
-        wrong += checks.check_state(self.model, live, revision)
+    def _run_history_checks(self, client: GrpcClient, recorder: HistoryRecorder) -> list[str]:
+        response = client.call(RANGE, key=b"\0", range_end=b"\0")
+        revision = response.header.revision
+        events = self.read_event_log(revision)
+        new_events = [event for event in events if event.revision > self.model.revision]
+        violations = checks.check_history_unchanged(self.previous_events, events, self.compacted)
+        violations += checks.replay_events(self.model, new_events)
+        violations += checks.check_writes(self.model, recorder.ops, new_events)
+        violations += checks.check_real_time_order(recorder.ops)
+        violations += checks.check_reads(self.model, recorder.reads, recorder.ops)
+        live: dict[bytes, KeyState] = {kv.key: convert_key_value(kv) for kv in response.kvs}
+        violations += checks.check_final_state(self.model, live, revision)
         revokes = [op for op in recorder.ops if op.revokes]
-        views = lease_views(client)
-        wrong += checks.check_leases(self.model, recorder.grants, revokes, views)
-        wrong += self._check_watches(new, revision)
-        self._remember(events)
-        return wrong
+        statuses = fetch_lease_statuses(client)
+        violations += checks.check_leases(self.model, recorder.grants, revokes, statuses)
+        violations += self._check_watches(new_events, revision)
+        self._remember_events(events)
+        return violations
 
-    def read_log(self, revision: int) -> list[Event]:
+    def read_event_log(self, revision: int) -> list[StoreEvent]:
         """Every event that is not compacted, up to ``revision``."""
-        everything = Watched("log", b"\0", b"\xff" * 4, self.compacted + 1)
+        history = WatchHistory("log", b"\0", b"\xff" * 4, self.compacted + 1)
         if revision <= max(1, self.compacted):
             return []
-        watcher = Watcher(self.member.endpoint, everything)
-        watcher.wait_revision(revision, READ_SECONDS)
+        watcher = WatchRecorder(self.member.endpoint, history)
+        watcher.wait_for_revision(revision, WATCH_TIMEOUT_SECONDS)
         watcher.close()
-        return everything.events
+        return history.events
 
-    def _check_watches(self, new: list[Event], revision: int) -> list[str]:
+    def _check_watches(self, new_events: list[StoreEvent], revision: int) -> list[str]:
         """Resume each watch, and let it catch up."""
-        wrong = []
-        for watched in self.watches:
-            due = sum(watched.covers(event.key) for event in new)
-            watcher = Watcher(self.member.endpoint, watched)
-            watcher.wait_count(due, READ_SECONDS)
+        violations = []
+        for history in self.watches:
+            expected_count = sum(history.covers_key(event.key) for event in new_events)
+            watcher = WatchRecorder(self.member.endpoint, history)
+            watcher.wait_for_event_count(expected_count, WATCH_TIMEOUT_SECONDS)
             watcher.close()
-            wrong += [f"watch {watched.name}: {watcher.refused}"] if watcher.refused else []
-            wrong += checks.check_watch(watched, new)
-            watched.events = []
-            watched.next_revision = revision + 1
-        return wrong
+            violations += (
+                [f"watch {history.name}: {watcher.cancel_reason}"] if watcher.cancel_reason else []
+            )
+            violations += checks.check_watch_events(history, new_events)
+            history.events = []
+            history.next_revision = revision + 1
+        return violations
 
-    def _remember(self, events: list[Event]) -> None:
-        self.known = defaultdict(list)
+    def _remember_events(self, events: list[StoreEvent]) -> None:
+        self.previous_events = defaultdict(list)
         for event in events:
-            self.known[event.revision].append(event)
+            self.previous_events[event.revision].append(event)
 
-    def _check_hash(self, client: Client) -> list[str]:
+    def _check_hash(self, client: GrpcClient) -> list[str]:
         """The hash of old history does not change, unless it was compacted."""
-        wrong = []
-        if self.hash is not None and self.hash[1] == self.compacted:
-            old, _, revision = self.hash
-            now = client.call(HASH_KV, revision=revision).hash
-            wrong = [f"hash of revision {revision} was {old}, is {now}"] if now != old else []
+        violations = []
+        if self.last_hash is not None and self.last_hash[1] == self.compacted:
+            old, _, revision = self.last_hash
+            current = client.call(HASH_KV, revision=revision).hash
+            violations = (
+                [f"hash of revision {revision} was {old}, is {current}"] if current != old else []
+            )
         reply = client.call(HASH_KV)
-        self.hash = (reply.hash, self.compacted, reply.header.revision)
-        return wrong
+        self.last_hash = (reply.hash, self.compacted, reply.header.revision)
+        return violations
 
-    def kill(self, epoch: Epoch) -> None:
+    def kill_at_random_time(self, epoch: WorkloadEpoch) -> None:
         """SIGKILL after a random number of acknowledged writes, and a random moment more.
 
         Without the moment the kill would always come just after an answer, hence after an fsync.
         """
-        count = self.rng.randint(1, MOST_ACKS)
-        assert epoch.recorder.wait_acks(count, ACK_SECONDS), self.member.log_tail()
-        epoch.stop.wait(self.rng.uniform(0.0, 0.01))
+        count = self.rng.randint(1, MAX_ACKS_BEFORE_KILL)
+        assert epoch.recorder.wait_for_acks(count, ACK_TIMEOUT_SECONDS), self.member.log_tail()
+        epoch.stop_event.wait(self.rng.uniform(0.0, 0.01))
         self.member.kill()
 
     def kill_while_starting(self) -> None:
@@ -156,16 +177,16 @@ class CrashRun:
             self.member.process.wait(self.rng.uniform(0.0, 0.6))
         self.member.kill()
         self.member.start()
-        self.verify(Recorder())
+        self.verify_history(HistoryRecorder())
 
 
-def lease_views(client: Client) -> dict[int, LeaseView]:
-    views = {}
+def fetch_lease_statuses(client: GrpcClient) -> dict[int, LeaseStatus]:
+    statuses = {}
     for status in client.call(LEASE_LEASES).leases:
         reply: Any = client.call(LEASE_TTL, ID=status.ID, keys=True)
-        views[status.ID] = LeaseView(reply.grantedTTL, reply.TTL, set(reply.keys))
-    return views
+        statuses[status.ID] = LeaseStatus(reply.grantedTTL, reply.TTL, set(reply.keys))
+    return statuses
 
 
-def unanswered(recorder: Recorder) -> int:
-    return sum(op.outcome is Outcome.UNKNOWN for op in recorder.ops)
+def count_unknown_outcomes(recorder: HistoryRecorder) -> int:
+    return sum(op.outcome is RequestOutcome.UNKNOWN for op in recorder.ops)

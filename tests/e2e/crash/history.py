@@ -10,15 +10,15 @@ from enum import Enum
 from typing import NamedTuple
 
 
-class Outcome(Enum):
+class RequestOutcome(Enum):
     """What the client knows of its request."""
 
     ACKED = "acknowledged"
-    REFUSED = "refused"  # a definite no: it must not have happened
+    REJECTED = "refused"  # a definite no: it must not have happened
     UNKNOWN = "unknown"  # no answer, or one that leaves it open
 
 
-class Event(NamedTuple):
+class StoreEvent(NamedTuple):
     """One change in the store's log; ``value`` is None for a deletion."""
 
     revision: int
@@ -29,7 +29,7 @@ class Event(NamedTuple):
     lease: int = 0
 
 
-class Pair(NamedTuple):
+class KeyState(NamedTuple):
     """A live key as the store shows it."""
 
     value: bytes
@@ -40,7 +40,7 @@ class Pair(NamedTuple):
 
 
 @dataclass(slots=True)
-class Op:
+class WriteOp:
     """One write of one client, which sends the next only when this one has ended.
 
     ``puts`` hold values that no other operation in the whole run writes, ``deletes`` single keys;
@@ -55,87 +55,87 @@ class Op:
     lease: int = 0
     revokes: int = 0  # the lease that this operation ends
     returned: int = 0
-    outcome: Outcome = Outcome.UNKNOWN
+    outcome: RequestOutcome = RequestOutcome.UNKNOWN
     revision: int = 0  # told by the server; 0 if nothing was changed
 
     def __str__(self) -> str:
-        what = f"{dict(self.puts)} delete {list(self.deletes)}"
+        description = f"{dict(self.puts)} delete {list(self.deletes)}"
         if self.revokes:
-            what = f"revoke of lease {self.revokes}"
-        return f"{self.client}'s {what} ({self.outcome.value}, revision {self.revision})"
+            description = f"revoke of lease {self.revokes}"
+        return f"{self.client}'s {description} ({self.outcome.value}, revision {self.revision})"
 
 
 @dataclass(slots=True)
-class Read:
+class ReadOp:
     """One linearizable read of one key."""
 
     key: bytes
     invoked: int
     returned: int
     revision: int
-    pair: Pair | None
+    state: KeyState | None
 
 
 @dataclass(slots=True)
-class Grant:
+class LeaseGrantOp:
     """One lease that a client asked for."""
 
     lease: int
     ttl: int
-    outcome: Outcome = Outcome.UNKNOWN
+    outcome: RequestOutcome = RequestOutcome.UNKNOWN
 
 
 @dataclass(slots=True)
-class Watched:
-    """A watch over [``first``, ``end``) that its client resumes after every break.
+class WatchHistory:
+    """A watch over [``start``, ``finish``) that its client resumes after every break.
 
     ``events`` are all that came, over all its streams; the next one is due from ``next_revision``.
     """
 
     name: str
-    first: bytes
-    end: bytes
+    start: bytes
+    finish: bytes
     next_revision: int
-    events: list[Event] = field(default_factory=list)
+    events: list[StoreEvent] = field(default_factory=list)
 
-    def covers(self, key: bytes) -> bool:
-        return self.first <= key < self.end
+    def covers_key(self, key: bytes) -> bool:
+        return self.start <= key < self.finish
 
 
-class Recorder:
+class HistoryRecorder:
     """The operations of one epoch (from a start of the server to its death), thread-safe."""
 
     def __init__(self) -> None:
         self.clock = itertools.count(1)
-        self.ops: list[Op] = []
-        self.reads: list[Read] = []
-        self.grants: list[Grant] = []
+        self.ops: list[WriteOp] = []
+        self.reads: list[ReadOp] = []
+        self.grants: list[LeaseGrantOp] = []
         self.compacted = 0  # the highest revision an acknowledged compaction named
-        self.compact_asked = 0
+        self.compact_requested = 0
         self._progress = threading.Condition()
         self._acked = 0
-        self._over = False
+        self._finished = False
 
-    def tick(self) -> int:
+    def next_timestamp(self) -> int:
         return next(self.clock)
 
-    def note_ack(self) -> None:
+    def record_ack(self) -> None:
         with self._progress:
             self._acked += 1
             self._progress.notify_all()
 
-    def end(self) -> None:
+    def finish(self) -> None:
         """Nobody need wait for more."""
         with self._progress:
-            self._over = True
+            self._finished = True
             self._progress.notify_all()
 
-    def wait_acks(self, count: int, timeout: float) -> bool:
+    def wait_for_acks(self, count: int, timeout: float) -> bool:
         """Wait until ``count`` operations of this epoch are acknowledged."""
         with self._progress:
-            self._progress.wait_for(lambda: self._acked >= count or self._over, timeout)
+            self._progress.wait_for(lambda: self._acked >= count or self._finished, timeout)
             return self._acked >= count
 
     @property
-    def acked(self) -> int:
+    def ack_count(self) -> int:
         return self._acked

@@ -14,58 +14,60 @@ from collections import defaultdict
 from dataclasses import dataclass
 from pathlib import Path
 
-_RECORD = struct.Struct("=6Q")
-_WRITE, _SYNC = 1, 2
+_RECORD_HEADER = struct.Struct("=6Q")
+_KIND_WRITE, _KIND_SYNC = 1, 2
 
 
 @dataclass(frozen=True, slots=True)
-class Written:
+class JournaledWrite:
     """One write: where, how long, and what was there before (shorter at the file's end)."""
 
     sequence: int
     offset: int
     length: int
-    old: bytes
+    old_data: bytes
 
 
-def unsynced(journal: Path) -> dict[int, list[Written]]:
+def read_unsynced_writes(journal: Path) -> dict[int, list[JournaledWrite]]:
     """By inode, the writes that no fsync has covered, in order."""
     content = journal.read_bytes()
-    writes: dict[int, list[Written]] = defaultdict(list)
-    at = 0
-    while at + _RECORD.size <= len(content):
-        sequence, inode, kind, offset, old_length, length = _RECORD.unpack_from(content, at)
-        at += _RECORD.size
-        if kind == _SYNC:
+    writes: dict[int, list[JournaledWrite]] = defaultdict(list)
+    position = 0
+    while position + _RECORD_HEADER.size <= len(content):
+        sequence, inode, kind, offset, old_length, length = _RECORD_HEADER.unpack_from(
+            content, position
+        )
+        position += _RECORD_HEADER.size
+        if kind == _KIND_SYNC:
             writes[inode] = [write for write in writes[inode] if write.sequence > sequence]
             continue
-        assert kind == _WRITE, f"journal broken at {at}"
-        old = content[at : at + old_length]
-        if len(old) < old_length:
+        assert kind == _KIND_WRITE, f"journal broken at {position}"
+        old_data = content[position : position + old_length]
+        if len(old_data) < old_length:
             break  # killed while it was recorded: the write itself was not begun
-        writes[inode].append(Written(sequence, offset, length, old))
-        at += old_length
+        writes[inode].append(JournaledWrite(sequence, offset, length, old_data))
+        position += old_length
     return writes
 
 
-def cut_power(journal: Path, folder: Path, rng: random.Random) -> int:
-    """Undo unsynced writes below ``folder``: all of them, or a random part. How many."""
-    share = rng.choice([1.0, 1.0, 0.5, 0.2])
-    lost = unsynced(journal)
-    undone = 0
-    for path in sorted(folder.rglob("*")):
-        for write in reversed(lost.get(path.stat().st_ino, [])):
-            if rng.random() < share:
-                _undo(path, write)
-                undone += 1
+def simulate_power_loss(journal: Path, directory: Path, rng: random.Random) -> int:
+    """Undo unsynced writes below ``directory``: all of them, or a random part. How many."""
+    probability = rng.choice([1.0, 1.0, 0.5, 0.2])
+    unsynced = read_unsynced_writes(journal)
+    reverted = 0
+    for path in sorted(directory.rglob("*")):
+        for write in reversed(unsynced.get(path.stat().st_ino, [])):
+            if rng.random() < probability:
+                _revert_write(path, write)
+                reverted += 1
     journal.unlink()
-    return undone
+    return reverted
 
 
-def _undo(path: Path, write: Written) -> None:
+def _revert_write(path: Path, write: JournaledWrite) -> None:
     """Put the old bytes back; what lay beyond the old end becomes zeros."""
     size = path.stat().st_size
-    data = write.old.ljust(min(write.length, max(0, size - write.offset)), b"\0")
+    data = write.old_data.ljust(min(write.length, max(0, size - write.offset)), b"\0")
     with path.open("r+b") as file:
         file.seek(write.offset)
         file.write(data)

@@ -15,14 +15,14 @@ import pytest
 from kvorum.common import failpoint
 from kvorum.member.backend import Backend, defrag
 from kvorum.member.backend import database as database_module
-from tests.harness.databases import COMMIT_POINTS
-from tests.harness.loops import story
+from tests.harness.databases import COMMIT_FAILPOINTS
+from tests.harness.loops import async_test
 
-EXIT_BY_FAILPOINT = 2
-EXIT_BY_PATCH = 7
+FAILPOINT_EXIT_CODE = 2
+PATCH_EXIT_CODE = 7
 
 
-class Child:
+class ChildProcessWriter:
     """The child's side: what it has been told is safe goes to the parent at once."""
 
     def __init__(self, path: Path, pipe: int) -> None:
@@ -30,46 +30,48 @@ class Child:
         self.pipe = pipe
         self.index = 0
 
-    def open(self) -> Backend:
+    def open_backend(self) -> Backend:
         backend = Backend(self.path, loop=asyncio.get_running_loop(), batch_interval=3600)
         backend.pre_commit = lambda: backend.put("meta", b"index", b"%d" % self.index)
         return backend
 
-    def write(self, backend: Backend, count: int = 50) -> None:
+    def write_records(self, backend: Backend, count: int = 50) -> None:
         for _ in range(count):
             self.index += 1
             backend.put_revision(b"%017d" % self.index, bytes(200))
 
-    async def commit(self, backend: Backend) -> None:
+    async def commit_and_report(self, backend: Backend) -> None:
         await backend.commit()
         os.write(self.pipe, b"%d\n" % self.index)
 
 
-def crash(path: Path, script: Callable[[Child], Awaitable[None]], exit_code: int) -> int:
+def run_child_until_crash(
+    path: Path, script: Callable[[ChildProcessWriter], Awaitable[None]], exit_code: int
+) -> int:
     """Run `script` in a child that must die; the last index it was told is on disk."""
-    reading, writing = os.pipe()
+    read_fd, write_fd = os.pipe()
     pid = os.fork()
     if pid == 0:
         try:
-            os.close(reading)
-            quiet = os.open(os.devnull, os.O_WRONLY)
-            os.dup2(quiet, 2)
-            asyncio.run(script(Child(path, writing)))  # type: ignore[arg-type]
+            os.close(read_fd)
+            devnull = os.open(os.devnull, os.O_WRONLY)
+            os.dup2(devnull, 2)
+            asyncio.run(script(ChildProcessWriter(path, write_fd)))  # type: ignore[arg-type]
         finally:
             os._exit(99)  # it should not have got here
-    os.close(writing)
-    with os.fdopen(reading) as reports:
-        told = [int(line) for line in reports]
+    os.close(write_fd)
+    with os.fdopen(read_fd) as reports:
+        reported = [int(line) for line in reports]
     _, status = os.waitpid(pid, 0)
     assert os.waitstatus_to_exitcode(status) == exit_code
-    return told[-1] if told else 0
+    return reported[-1] if reported else 0
 
 
-def check(path: Path, told: int, *, later: bool = False) -> int:
+def check_recovered_database(path: Path, reported: int, *, allow_later: bool = False) -> int:
     """Records and index are of the same commit, which is the last one told or a later one."""
     backend = Backend(path / "kvorum.mdb")
     index = int(backend.get("meta", b"index") or b"0")
-    assert index >= told if later else index == told
+    assert index >= reported if allow_later else index == reported
     expected = [b"%017d" % (i + 1) for i in range(index)]
     assert [key for key, _ in backend.range("key", b"", None)] == expected
     backend.put("meta", b"opened", b"")
@@ -78,126 +80,134 @@ def check(path: Path, told: int, *, later: bool = False) -> int:
     return index
 
 
-@pytest.mark.parametrize("name", COMMIT_POINTS)
+@pytest.mark.parametrize("name", COMMIT_FAILPOINTS)
 @pytest.mark.parametrize("commits", [0, 3])
-def test_dying_around_a_commit(tmp_path: Path, name: str, commits: int) -> None:
-    async def script(child: Child) -> None:
+def test_database_survives_crash_at_commit_failpoint(
+    tmp_path: Path, name: str, commits: int
+) -> None:
+    async def run_in_child(child: ChildProcessWriter) -> None:
         failpoint.enable(name, f"{commits}*off->panic" if commits else "panic")
-        backend = child.open()
+        backend = child.open_backend()
         for _ in range(10):
-            child.write(backend)
-            await child.commit(backend)
+            child.write_records(backend)
+            await child.commit_and_report(backend)
 
-    told = crash(tmp_path, script, EXIT_BY_FAILPOINT)
-    assert told == commits * 50
-    index = check(tmp_path, told, later=name == "afterCommit")
-    assert index == told + (50 if name == "afterCommit" else 0)
+    reported = run_child_until_crash(tmp_path, run_in_child, FAILPOINT_EXIT_CODE)
+    assert reported == commits * 50
+    index = check_recovered_database(tmp_path, reported, allow_later=name == "afterCommit")
+    assert index == reported + (50 if name == "afterCommit" else 0)
 
 
 def exit_now(*_: object) -> None:
-    os._exit(EXIT_BY_PATCH)
+    os._exit(PATCH_EXIT_CODE)
 
 
 @pytest.mark.parametrize("name", ["defragBeforeCopy", "defragBeforeRename"])
-def test_dying_in_a_defragmentation(tmp_path: Path, name: str) -> None:
-    async def script(child: Child) -> None:
-        backend = child.open()
-        child.write(backend)
-        await child.commit(backend)
+def test_database_survives_crash_at_defrag_failpoint(tmp_path: Path, name: str) -> None:
+    async def run_in_child(child: ChildProcessWriter) -> None:
+        backend = child.open_backend()
+        child.write_records(backend)
+        await child.commit_and_report(backend)
         failpoint.enable(name, "panic")
-        defragging = asyncio.create_task(backend.defrag())
+        defrag_task = asyncio.create_task(backend.defrag())
         await asyncio.sleep(0)
-        child.write(backend)
-        await child.commit(backend)
-        await defragging
+        child.write_records(backend)
+        await child.commit_and_report(backend)
+        await defrag_task
 
-    check(tmp_path, crash(tmp_path, script, EXIT_BY_FAILPOINT), later=True)
+    check_recovered_database(
+        tmp_path,
+        run_child_until_crash(tmp_path, run_in_child, FAILPOINT_EXIT_CODE),
+        allow_later=True,
+    )
 
 
-@pytest.mark.parametrize("moment", ["copied", "opened", "renamed", "renamed both", "after"])
-def test_dying_at_any_step_of_a_defragmentation(tmp_path: Path, moment: str) -> None:
-    async def script(child: Child) -> None:
-        backend = child.open()
-        child.write(backend)
-        await child.commit(backend)
-        patch_to_die(moment)
+@pytest.mark.parametrize("step", ["copied", "opened", "renamed", "renamed both", "after"])
+def test_database_survives_crash_at_each_defrag_step(tmp_path: Path, step: str) -> None:
+    async def run_in_child(child: ChildProcessWriter) -> None:
+        backend = child.open_backend()
+        child.write_records(backend)
+        await child.commit_and_report(backend)
+        patch_defrag_to_exit(step)
         await backend.defrag()
-        child.write(backend)
-        await child.commit(backend)
+        child.write_records(backend)
+        await child.commit_and_report(backend)
         exit_now()
 
-    told = crash(tmp_path, script, EXIT_BY_PATCH)
-    assert told == (100 if moment == "after" else 50)
-    check(tmp_path, told)
+    reported = run_child_until_crash(tmp_path, run_in_child, PATCH_EXIT_CODE)
+    assert reported == (100 if step == "after" else 50)
+    check_recovered_database(tmp_path, reported)
 
 
-def patch_to_die(moment: str) -> None:
+def patch_defrag_to_exit(step: str) -> None:
     """Only ever done in a child."""
-    if moment == "copied":
+    if step == "copied":
         os.fsync = exit_now  # type: ignore[assignment]
-    elif moment == "opened":
-        defrag.Defrag.catch_up = exit_now  # type: ignore[method-assign,assignment]
-    elif moment == "renamed":
+    elif step == "opened":
+        defrag.DefragJob.apply_backlog = exit_now  # type: ignore[method-assign,assignment]
+    elif step == "renamed":
         rename = Path.rename
-        done: list[Path] = []
+        renamed: list[Path] = []
 
-        def first_only(self: Path, target: Path) -> Path:
-            if done:
+        def exit_on_second_rename(self: Path, target: Path) -> Path:
+            if renamed:
                 exit_now()
-            done.append(target)
+            renamed.append(target)
             return rename(self, target)
 
-        Path.rename = first_only  # type: ignore[method-assign,assignment]
-    elif moment == "renamed both":
+        Path.rename = exit_on_second_rename  # type: ignore[method-assign,assignment]
+    elif step == "renamed both":
         defrag.fsync_directory = exit_now  # type: ignore[attr-defined,assignment]
 
 
-def test_a_kill_in_the_middle_of_everything(tmp_path: Path) -> None:
+def test_database_survives_sigkill_during_commits_and_defrag(tmp_path: Path) -> None:
     """SIGKILL comes when some number of commits was reported, at whatever the child does then."""
     for commits in range(1, 8):
-        folder = tmp_path / str(commits)
-        folder.mkdir()
+        directory = tmp_path / str(commits)
+        directory.mkdir()
 
-        async def script(child: Child, commits: int = commits) -> None:
-            backend = child.open()
-            defragging: asyncio.Task[None] | None = None
+        async def run_in_child(child: ChildProcessWriter, commits: int = commits) -> None:
+            backend = child.open_backend()
+            defrag_task: asyncio.Task[None] | None = None
             while True:
-                child.write(backend)
-                await child.commit(backend)
+                child.write_records(backend)
+                await child.commit_and_report(backend)
                 if child.index == commits * 50:
                     asyncio.get_running_loop().call_later(0.002 * commits, os.kill, os.getpid(), 9)
-                if defragging is None or defragging.done():
-                    defragging = asyncio.create_task(backend.defrag())
+                if defrag_task is None or defrag_task.done():
+                    defrag_task = asyncio.create_task(backend.defrag())
 
-        check(folder, crash(folder, script, -9), later=True)
+        check_recovered_database(
+            directory, run_child_until_crash(directory, run_in_child, -9), allow_later=True
+        )
 
 
-@story
-async def test_the_copy_is_on_disk_before_it_gets_its_name(
+@async_test
+async def test_defrag_fsyncs_copy_before_rename(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What a power cut needs, and a killed process would not show."""
     order: list[str] = []
     fsync, rename, sync = os.fsync, Path.rename, database_module.fsync_directory
 
-    def noted_fsync(fd: int) -> None:
+    def record_fsync(fd: int) -> None:
         order.append("fsync " + Path(os.readlink(f"/proc/self/fd/{fd}")).name)
         fsync(fd)
 
-    def noted_rename(self: Path, target: Path) -> Path:
+    def record_rename(self: Path, target: Path) -> Path:
         order.append(f"rename {self.name}")
         return rename(self, target)
 
-    def noted_sync(path: Path) -> None:
+    def record_directory_sync(path: Path) -> None:
         order.append("sync directory")
         sync(path)
 
     backend = Backend(tmp_path / "kvorum.mdb", loop=asyncio.get_running_loop())
     backend.put("meta", b"a", b"1")
     await backend.commit()
-    monkeypatch.setattr(os, "fsync", noted_fsync)
-    monkeypatch.setattr(Path, "rename", noted_rename)
-    monkeypatch.setattr(defrag, "fsync_directory", noted_sync)
+    monkeypatch.setattr(os, "fsync", record_fsync)
+    monkeypatch.setattr(Path, "rename", record_rename)
+    monkeypatch.setattr(defrag, "fsync_directory", record_directory_sync)
     await backend.defrag()
     monkeypatch.undo()
     backend.close()

@@ -13,59 +13,71 @@ from pathlib import Path
 import pytest
 
 from kvorum.common.pb import etcdserverpb as pb
-from tests.e2e.crash.checks import Model, replay
-from tests.e2e.crash.history import Event, Watched
-from tests.e2e.crash.workload import Watcher
-from tests.harness.binaries import Binaries
-from tests.harness.member import QUICK, Member, MemberExited, MemberFactory
-from tests.harness.rpc import DELETE_RANGE, PUT, RANGE, TXN, Client
-from tests.harness.wait import WaitTimeout
-from tests.harness.wal_damage import DAMAGES, Damage, LogFile, copy_folder
+from tests.e2e.crash.checks import StoreModel, replay_events
+from tests.e2e.crash.history import StoreEvent, WatchHistory
+from tests.e2e.crash.workload import WatchRecorder
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.member import (
+    FAST_ELECTION_FLAGS,
+    MemberExitedError,
+    MemberFactory,
+    MemberProcess,
+)
+from tests.harness.rpc import DELETE_RANGE, PUT, RANGE, TXN, GrpcClient
+from tests.harness.wait import WaitTimeoutError
+from tests.harness.wal_damage import (
+    WAL_CORRUPTIONS,
+    WalCorruption,
+    WalSegmentEditor,
+    copy_sparse_directory,
+)
 
-SHORT = {
+DEFAULT_CORRUPTIONS = {
     "torn record",
     "torn in the middle",
     "wrong crc at the end",
     "flip in the middle",
     "cut between records",
 }
-WRITES = 150
+WRITE_COUNT = 150
 
 # Nothing is committed to the database while the server runs, so that all is in the log alone.
-FLAGS = ["--log-level=warn", *QUICK]
-BEHIND = [*FLAGS, "--backend-batch-interval=1h", "--backend-batch-limit=1000000"]
+MEMBER_FLAGS = ["--log-level=warn", *FAST_ELECTION_FLAGS]
+WAL_ONLY_FLAGS = [*MEMBER_FLAGS, "--backend-batch-interval=1h", "--backend-batch-limit=1000000"]
 
 
 @dataclass(slots=True)
-class Master:
+class DataDirTemplate:
     """A killed server's folder, and the history in it."""
 
     binary: Path
-    folder: Path
-    events: list[Event]
+    directory: Path
+    events: list[StoreEvent]
 
 
 @dataclass(slots=True)
-class Fate:
+class StartupResult:
     """What became of a server that was started on a damaged folder."""
 
     state: str  # serves, refuses or hangs
     log: str
     exit_code: int | None = None
-    events: int = 0
-    wrong: str = ""
+    event_count: int = 0
+    violation: str = ""
 
 
-def make_master(members: MemberFactory, binary: Path, flags: list[str]) -> Master:
+def make_data_dir_template(
+    members: MemberFactory, binary: Path, flags: list[str]
+) -> DataDirTemplate:
     member = members(binary, flags=flags).start()
-    with Client(member.endpoint) as client:
-        last = write_some(client, WRITES)
-    events = read_log(member.endpoint, last)
+    with GrpcClient(member.endpoint) as client:
+        revision = write_mixed_requests(client, WRITE_COUNT)
+    events = read_event_log(member.endpoint, revision)
     member.kill()
-    return Master(binary, member.folder, events)
+    return DataDirTemplate(binary, member.directory, events)
 
 
-def write_some(client: Client, count: int) -> int:
+def write_mixed_requests(client: GrpcClient, count: int) -> int:
     """Puts, deletions and transactions of different sizes, one after the other."""
     for number in range(count):
         key = b"key%02d" % (number % 30)
@@ -80,73 +92,75 @@ def write_some(client: Client, count: int) -> int:
     return reply.header.revision
 
 
-def read_log(endpoint: str, last: int) -> list[Event]:
-    everything = Watched("log", b"\0", b"\xff" * 4, 1)
-    if last == 1:
+def read_event_log(endpoint: str, revision: int) -> list[StoreEvent]:
+    history = WatchHistory("log", b"\0", b"\xff" * 4, 1)
+    if revision == 1:
         return []
-    watcher = Watcher(endpoint, everything)
-    watcher.wait_revision(last, 20.0)
+    watcher = WatchRecorder(endpoint, history)
+    watcher.wait_for_revision(revision, 20.0)
     watcher.close()
-    return everything.events
+    return history.events
 
 
-class Masters:
+class DataDirTemplateCache:
     """One killed folder per server and kind, made when first needed."""
 
     def __init__(self, members: MemberFactory) -> None:
         self._members = members
-        self._made: dict[tuple[Path, bool], Master] = {}
+        self._templates: dict[tuple[Path, bool], DataDirTemplate] = {}
 
-    def get(self, binary: Path, *, behind: bool) -> Master:
-        key = (binary, behind)
-        if key not in self._made:
-            flags = BEHIND if behind else FLAGS
-            self._made[key] = make_master(self._members, binary, flags)
-        return self._made[key]
+    def get(self, binary: Path, *, wal_only: bool) -> DataDirTemplate:
+        key = (binary, wal_only)
+        if key not in self._templates:
+            flags = WAL_ONLY_FLAGS if wal_only else MEMBER_FLAGS
+            self._templates[key] = make_data_dir_template(self._members, binary, flags)
+        return self._templates[key]
 
 
 @pytest.fixture(scope="module")
-def masters(module_members: MemberFactory) -> Masters:
-    return Masters(module_members)
+def data_dir_templates(module_members: MemberFactory) -> DataDirTemplateCache:
+    return DataDirTemplateCache(module_members)
 
 
-def damaged(members: MemberFactory, master: Master, damage: Damage, seed: int) -> Member:
+def make_member_with_corrupt_wal(
+    members: MemberFactory, template: DataDirTemplate, corruption: WalCorruption, seed: int
+) -> MemberProcess:
     """A member on a damaged copy of the master's folder."""
-    member = members(master.binary, flags=FLAGS)
-    copy_folder(master.folder / "data", member.data_dir)
-    damage.do(LogFile(member.wal_files()[-1], random.Random(seed)))
+    member = members(template.binary, flags=MEMBER_FLAGS)
+    copy_sparse_directory(template.directory / "data", member.data_dir)
+    corruption.apply(WalSegmentEditor(member.wal_files()[-1], random.Random(seed)))
     return member
 
 
-def fate_of(member: Member, master: Master) -> Fate:
+def start_and_check_member(member: MemberProcess, template: DataDirTemplate) -> StartupResult:
     try:
         member.start(timeout=12.0)
-    except MemberExited:
-        return Fate("refuses", member.log_text(), member.exit_code)
-    except WaitTimeout:
+    except MemberExitedError:
+        return StartupResult("refuses", member.log_text(), member.exit_code)
+    except WaitTimeoutError:
         member.kill()
-        return Fate("hangs", member.log_text(), wrong="it neither serves nor ends")
-    return examine(member, master)
+        return StartupResult("hangs", member.log_text(), violation="it neither serves nor ends")
+    return check_served_history(member, template)
 
 
-def examine(member: Member, master: Master) -> Fate:
+def check_served_history(member: MemberProcess, template: DataDirTemplate) -> StartupResult:
     """Is what is served a beginning of the true history, and does the store go on from there?"""
-    with Client(member.endpoint) as client:
-        last = client.call(RANGE, key=b"x").header.revision
-    events = read_log(member.endpoint, last)
-    fate = Fate("serves", member.log_text(), events=len(events))
-    if events != master.events[: len(events)]:
-        fate.wrong = "it serves another history than the true one"
-        return fate
-    fate.wrong = goes_on(member, events)
-    return fate
+    with GrpcClient(member.endpoint) as client:
+        revision = client.call(RANGE, key=b"x").header.revision
+    events = read_event_log(member.endpoint, revision)
+    result = StartupResult("serves", member.log_text(), event_count=len(events))
+    if events != template.events[: len(events)]:
+        result.violation = "it serves another history than the true one"
+        return result
+    result.violation = check_new_writes_survive_restart(member, events)
+    return result
 
 
-def goes_on(member: Member, before: list[Event]) -> str:
+def check_new_writes_survive_restart(member: MemberProcess, before: list[StoreEvent]) -> str:
     """Write, restart, and look for the writes."""
-    with Client(member.endpoint) as client:
+    with GrpcClient(member.endpoint) as client:
         for number in range(8):
-            reply = client.raw(
+            reply = client.call_raw(
                 PUT.path, pb.PutRequest(key=b"on%d" % number).SerializeToString(), timeout=5.0
             )
             if not reply.ok:
@@ -158,94 +172,115 @@ def goes_on(member: Member, before: list[Event]) -> str:
     member.kill()
     try:
         member.start()
-    except MemberExited as error:
+    except MemberExitedError as error:
         return f"it does not start a second time: {error}"
-    with Client(member.endpoint) as client:
-        last = client.call(RANGE, key=b"x").header.revision
-    after = read_log(member.endpoint, last)
+    with GrpcClient(member.endpoint) as client:
+        revision = client.call(RANGE, key=b"x").header.revision
+    after = read_event_log(member.endpoint, revision)
     if after[: len(before)] != before or len(after) != len(before) + 8:
         return f"{len(after)} events after 8 writes on top of {len(before)}"
-    return "; ".join(replay(Model(), after))
+    return "; ".join(replay_events(StoreModel(), after))
 
 
-def pick(damage: Damage, config: pytest.Config) -> None:
-    if damage.name not in SHORT and not config.getoption("long"):
+def skip_if_long_only(corruption: WalCorruption, config: pytest.Config) -> None:
+    if corruption.name not in DEFAULT_CORRUPTIONS and not config.getoption("long"):
         pytest.skip("one of many: --long")
 
 
-@pytest.mark.parametrize("damage", DAMAGES, ids=lambda damage: damage.name.replace(" ", "-"))
-def test_both_repair_or_both_refuse(
+@pytest.mark.parametrize(
+    "corruption", WAL_CORRUPTIONS, ids=lambda corruption: corruption.name.replace(" ", "-")
+)
+def test_corrupt_wal_is_repaired_or_rejected_like_etcd(
     members: MemberFactory,
-    masters: Masters,
-    reference: Binaries,
+    data_dir_templates: DataDirTemplateCache,
+    etcd35: EtcdBinaries,
     kvorum: Path,
-    damage: Damage,
+    corruption: WalCorruption,
     seed: int,
     pytestconfig: pytest.Config,
 ) -> None:
-    pick(damage, pytestconfig)
-    fates = []
-    for binary in (reference.etcd, kvorum):
-        master = masters.get(binary, behind=True)
-        fates.append(fate_of(damaged(members, master, damage, seed), master))
-    old, new = fates
-    print(f"reference: {describe(old)}\ntested: {describe(new)}")
-    assert new.wrong == ""
-    assert new.state in allowed(old, damage)
-    check_fate(new, damage, masters.get(kvorum, behind=True))
+    skip_if_long_only(corruption, pytestconfig)
+    results = []
+    for binary in (etcd35.etcd, kvorum):
+        template = data_dir_templates.get(binary, wal_only=True)
+        results.append(
+            start_and_check_member(
+                make_member_with_corrupt_wal(members, template, corruption, seed), template
+            )
+        )
+    etcd_result, kvorum_result = results
+    print(
+        f"reference: {describe_startup_result(etcd_result)}\ntested: {describe_startup_result(kvorum_result)}"
+    )
+    assert kvorum_result.violation == ""
+    assert kvorum_result.state in get_allowed_startup_states(etcd_result, corruption)
+    check_startup_result(kvorum_result, corruption, data_dir_templates.get(kvorum, wal_only=True))
 
 
-def allowed(old: Fate, damage: Damage) -> set[str]:
+def get_allowed_startup_states(etcd_result: StartupResult, corruption: WalCorruption) -> set[str]:
     """The reference's own fate; but where it hangs, refusing is right."""
-    if damage.name == "junk length word":
+    if corruption.name == "junk length word":
         return {"serves", "refuses"}  # since 3.6 a length beyond the file is a torn end
-    return {"refuses"} if old.state == "hangs" else {old.state}
+    return {"refuses"} if etcd_result.state == "hangs" else {etcd_result.state}
 
 
-def check_fate(fate: Fate, damage: Damage, master: Master) -> None:
-    if fate.state == "serves":
-        if damage.keeps:
-            assert fate.events == len(master.events), "acknowledged writes are gone"
+def check_startup_result(
+    result: StartupResult, corruption: WalCorruption, template: DataDirTemplate
+) -> None:
+    if result.state == "serves":
+        if corruption.preserves_data:
+            assert result.event_count == len(template.events), "acknowledged writes are gone"
         return
-    assert fate.exit_code not in (0, None)
-    assert '"level":"fatal"' in fate.log or '"level":"panic"' in fate.log, fate.log
-    assert "Traceback" not in fate.log, fate.log
+    assert result.exit_code not in (0, None)
+    assert '"level":"fatal"' in result.log or '"level":"panic"' in result.log, result.log
+    assert "Traceback" not in result.log, result.log
 
 
-def describe(fate: Fate) -> str:
-    if fate.state == "serves":
-        return f"serves {fate.events} events {fate.wrong}"
-    lines = fate.log.strip().splitlines() or [""]
-    return f"{fate.state}, exit code {fate.exit_code}: {lines[-1][:300]}"
+def describe_startup_result(result: StartupResult) -> str:
+    if result.state == "serves":
+        return f"serves {result.event_count} events {result.violation}"
+    lines = result.log.strip().splitlines() or [""]
+    return f"{result.state}, exit code {result.exit_code}: {lines[-1][:300]}"
 
 
-@pytest.mark.parametrize("damage", DAMAGES, ids=lambda damage: damage.name.replace(" ", "-"))
-def test_a_log_older_than_the_database_is_never_trusted(
+@pytest.mark.parametrize(
+    "corruption", WAL_CORRUPTIONS, ids=lambda corruption: corruption.name.replace(" ", "-")
+)
+def test_wal_older_than_database_is_never_trusted(
     members: MemberFactory,
-    masters: Masters,
+    data_dir_templates: DataDirTemplateCache,
     kvorum: Path,
-    damage: Damage,
+    corruption: WalCorruption,
     seed: int,
     pytestconfig: pytest.Config,
 ) -> None:
     """The database has committed what the log has lost: whoever serves must not skip new writes."""
-    pick(damage, pytestconfig)
-    master = masters.get(kvorum, behind=False)
-    fate = fate_of(damaged(members, master, damage, seed), master)
-    print(f"--seed {seed}: {describe(fate)}")
-    assert fate.wrong == ""
-    check_fate(fate, damage, master)
+    skip_if_long_only(corruption, pytestconfig)
+    template = data_dir_templates.get(kvorum, wal_only=False)
+    result = start_and_check_member(
+        make_member_with_corrupt_wal(members, template, corruption, seed), template
+    )
+    print(f"--seed {seed}: {describe_startup_result(result)}")
+    assert result.violation == ""
+    check_startup_result(result, corruption, template)
 
 
-def test_the_examination_finds_a_false_history(
-    members: MemberFactory, masters: Masters, reference: Binaries
+def test_history_check_detects_wrong_history(
+    members: MemberFactory, data_dir_templates: DataDirTemplateCache, etcd35: EtcdBinaries
 ) -> None:
     """A real server on a sound folder, held against a history that is not its own."""
-    master = masters.get(reference.etcd, behind=True)
-    other = list(master.events)
-    other[20] = other[20]._replace(value=b"never written")
-    false = Master(master.binary, master.folder, other)
-    nothing = Damage("nothing", lambda log: None, keeps=True)
-    fate = fate_of(damaged(members, master, nothing, 1), false)
-    assert "another history" in fate.wrong
-    assert fate_of(damaged(members, master, nothing, 1), master).wrong == ""
+    template = data_dir_templates.get(etcd35.etcd, wal_only=True)
+    wrong_events = list(template.events)
+    wrong_events[20] = wrong_events[20]._replace(value=b"never written")
+    wrong_template = DataDirTemplate(template.binary, template.directory, wrong_events)
+    noop = WalCorruption("nothing", lambda log: None, preserves_data=True)
+    result = start_and_check_member(
+        make_member_with_corrupt_wal(members, template, noop, 1), wrong_template
+    )
+    assert "another history" in result.violation
+    assert (
+        start_and_check_member(
+            make_member_with_corrupt_wal(members, template, noop, 1), template
+        ).violation
+        == ""
+    )

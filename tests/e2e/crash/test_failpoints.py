@@ -8,19 +8,25 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.crash.harness import CrashRun
-from tests.e2e.crash.history import Recorder
-from tests.e2e.crash.workload import Epoch, Mind, Worker, compact, make_minds
-from tests.harness.failpoints import Failpoints
+from tests.e2e.crash.harness import CrashRunner
+from tests.e2e.crash.history import HistoryRecorder
+from tests.e2e.crash.workload import (
+    ClientState,
+    ClientWorker,
+    WorkloadEpoch,
+    compact_old_revisions,
+    make_client_states,
+)
+from tests.harness.failpoints import FailpointClient
 from tests.harness.member import MemberFactory
-from tests.harness.need import allow, need
-from tests.harness.rpc import LEASE_TTL, Client
+from tests.harness.need import require_prerequisite, skip_unless
+from tests.harness.rpc import LEASE_TTL, GrpcClient
 
-FLAGS = ["--log-level=warn", "--snapshot-count=60"]
-FIRE_SECONDS = 60.0
+MEMBER_FLAGS = ["--log-level=warn", "--snapshot-count=60"]
+FAILPOINT_TIMEOUT_SECONDS = 60.0
 
 # What has to go on so that the point is reached.
-UNDER_LOAD = [
+WORKLOAD_FAILPOINTS = [
     "raftBeforeSave",
     "raftAfterSave",
     "raftBeforeLeaderSend",
@@ -44,7 +50,7 @@ UNDER_LOAD = [
     "beforeLookupWhenLeaseTimeToLive",
     "beforeRangeStreamChunk",
 ]
-COMPACTING = [
+COMPACTION_FAILPOINTS = [
     "compactBeforeSetFinishedCompact",
     "compactAfterSetFinishedCompact",
     "compactBeforeCommitBatch",
@@ -53,12 +59,12 @@ COMPACTING = [
     "compactBeforeCommitScheduledCompact",
     "compactAfterCommitScheduledCompact",
 ]
-DEFRAGMENTING = ["defragBeforeCopy", "defragBeforeRename"]
-STARTING = ["beforeApplyOneConfChange", "beforePublishing"]
+DEFRAG_FAILPOINTS = ["defragBeforeCopy", "defragBeforeRename"]
+STARTUP_FAILPOINTS = ["beforeApplyOneConfChange", "beforePublishing"]
 
 # Not reached by a single member: the points of followers, of snapshots received from others, of
 # leases asked for by others; and the points that return an error instead of ending the process.
-ELSEWHERE = {
+EXCLUDED_FAILPOINTS = {
     "raftBeforeFollowerSend",
     "raftDropHeartbeat",
     "raftBeforeApplySnap",
@@ -72,90 +78,96 @@ ELSEWHERE = {
     "defragOpenFileError",
     "defragdbFail",
 }
-SHORT = {"raftBeforeSave", "commitAfterPreCommitHook", "compactBeforeSetFinishedCompact"}
+DEFAULT_FAILPOINTS = {
+    "raftBeforeSave",
+    "commitAfterPreCommitHook",
+    "compactBeforeSetFinishedCompact",
+}
 
 
-def only_if_asked(name: str, config: pytest.Config) -> None:
-    if name not in SHORT and not config.getoption("long"):
+def skip_if_long_only(name: str, config: pytest.Config) -> None:
+    if name not in DEFAULT_FAILPOINTS and not config.getoption("long"):
         pytest.skip("one of many: --long")
 
 
-@pytest.mark.parametrize("name", [*UNDER_LOAD, *COMPACTING, *DEFRAGMENTING])
-def test_a_panic_under_load_loses_nothing(
+@pytest.mark.parametrize("name", [*WORKLOAD_FAILPOINTS, *COMPACTION_FAILPOINTS, *DEFRAG_FAILPOINTS])
+def test_panic_under_load_loses_no_data(
     members: MemberFactory, kvorum: Path, seed: int, name: str, pytestconfig: pytest.Config
 ) -> None:
-    only_if_asked(name, pytestconfig)
-    member = members(kvorum, flags=FLAGS)
-    points = Failpoints(member)
+    skip_if_long_only(name, pytestconfig)
+    member = members(kvorum, flags=MEMBER_FLAGS)
+    failpoints = FailpointClient(member)
     member.start()
-    allow(name in points.known(), f"the server has no failpoint {name}")
-    run = CrashRun(member, seed, minds_for(name, seed))
-    if name in COMPACTING:
-        run.cycle(run.kill)  # so that there is something to compact
+    skip_unless(name in failpoints.fetch_names(), f"the server has no failpoint {name}")
+    runner = CrashRunner(member, seed, make_clients_for_failpoint(name, seed))
+    if name in COMPACTION_FAILPOINTS:
+        runner.run_crash_cycle(runner.kill_at_random_time)  # so that there is something to compact
     # If it began before the point is set, it could leave nothing for another compaction.
-    compactor = run.minds.pop("compact1", None)
+    compactor = runner.client_states.pop("compact1", None)
 
-    def panic(epoch: Epoch) -> None:
-        assert epoch.recorder.wait_acks(run.rng.randint(20, 120), FIRE_SECONDS)
-        points.set(name, "panic")
+    def panic_at_failpoint(epoch: WorkloadEpoch) -> None:
+        assert epoch.recorder.wait_for_acks(runner.rng.randint(20, 120), FAILPOINT_TIMEOUT_SECONDS)
+        failpoints.set(name, "panic")
         if compactor is not None:
-            worker = Worker(epoch, compactor, compact)
+            worker = ClientWorker(epoch, compactor, compact_old_revisions)
             epoch.workers.append(worker)
             worker.thread.start()
-        provoke(name, member.endpoint)
-        assert member.wait_exit(timeout=FIRE_SECONDS) != 0
+        trigger_failpoint(name, member.endpoint)
+        assert member.wait_exit(timeout=FAILPOINT_TIMEOUT_SECONDS) != 0
         assert "panic" in member.log_text(), "the log does not say why"
 
-    run.cycle(panic)
+    runner.run_crash_cycle(panic_at_failpoint)
 
 
-def minds_for(name: str, seed: int) -> dict[str, Mind]:
-    minds = make_minds(seed, compacting=name in COMPACTING)
-    if name in DEFRAGMENTING:
-        minds["defrag1"] = Mind("defrag1", random.Random(seed))
-    return minds
+def make_clients_for_failpoint(name: str, seed: int) -> dict[str, ClientState]:
+    client_states = make_client_states(seed, compacting=name in COMPACTION_FAILPOINTS)
+    if name in DEFRAG_FAILPOINTS:
+        client_states["defrag1"] = ClientState("defrag1", random.Random(seed))
+    return client_states
 
 
-def provoke(name: str, endpoint: str) -> None:
+def trigger_failpoint(name: str, endpoint: str) -> None:
     """Requests that the load does not make."""
-    with Client(endpoint) as client:
+    with GrpcClient(endpoint) as client:
         if name == "beforeLookupWhenLeaseTimeToLive":
-            client.raw(LEASE_TTL.path, LEASE_TTL.request(ID=1).SerializeToString(), timeout=5.0)
+            client.call_raw(
+                LEASE_TTL.path, LEASE_TTL.request(ID=1).SerializeToString(), timeout=5.0
+            )
         elif name == "beforeRangeStreamChunk":
-            client.raw("/etcdserverpb.KV/RangeStream", b"\x0a\x01\0\x12\x01\0", timeout=5.0)
+            client.call_raw("/etcdserverpb.KV/RangeStream", b"\x0a\x01\0\x12\x01\0", timeout=5.0)
 
 
-@pytest.mark.parametrize("name", STARTING)
-def test_a_panic_at_the_first_start_leaves_a_usable_folder(
+@pytest.mark.parametrize("name", STARTUP_FAILPOINTS)
+def test_panic_during_first_start_leaves_usable_data_dir(
     members: MemberFactory, kvorum: Path, seed: int, name: str, pytestconfig: pytest.Config
 ) -> None:
-    only_if_asked(name, pytestconfig)
-    member = members(kvorum, flags=FLAGS)
-    points = Failpoints(member)
+    skip_if_long_only(name, pytestconfig)
+    member = members(kvorum, flags=MEMBER_FLAGS)
+    failpoints = FailpointClient(member)
     member.start()
-    allow(name in points.known(), f"the server has no failpoint {name}")
+    skip_unless(name in failpoints.fetch_names(), f"the server has no failpoint {name}")
     member.stop()
-    fresh = members(kvorum, flags=FLAGS)
-    fresh.spawn({"GOFAIL_FAILPOINTS": f"{full_name(points, name)}=panic"})
+    fresh = members(kvorum, flags=MEMBER_FLAGS)
+    fresh.spawn({"GOFAIL_FAILPOINTS": f"{get_full_failpoint_name(failpoints, name)}=panic"})
     try:
-        assert fresh.wait_exit(timeout=FIRE_SECONDS) != 0
+        assert fresh.wait_exit(timeout=FAILPOINT_TIMEOUT_SECONDS) != 0
     except subprocess.TimeoutExpired:
         pytest.fail(f"{name} never fired")
-    run = CrashRun(fresh.start(), seed)
-    run.verify(Recorder())
-    run.cycle(run.kill)
+    runner = CrashRunner(fresh.start(), seed)
+    runner.verify_history(HistoryRecorder())
+    runner.run_crash_cycle(runner.kill_at_random_time)
 
 
-def full_name(points: Failpoints, name: str) -> str:
-    return points.names.get(name, name)
+def get_full_failpoint_name(failpoints: FailpointClient, name: str) -> str:
+    return failpoints.names.get(name, name)
 
 
-def test_the_points_are_all_accounted_for(members: MemberFactory, kvorum: Path) -> None:
+def test_every_failpoint_is_tested_or_excluded(members: MemberFactory, kvorum: Path) -> None:
     """Every point that the server has is tried above, or named with a reason not to."""
-    member = members(kvorum, flags=FLAGS)
-    points = Failpoints(member)
+    member = members(kvorum, flags=MEMBER_FLAGS)
+    failpoints = FailpointClient(member)
     member.start()
-    known = points.known()
-    need(bool(known), "the server has no failpoints")
-    tried = {*UNDER_LOAD, *COMPACTING, *DEFRAGMENTING, *STARTING}
-    assert known <= tried | ELSEWHERE
+    available = failpoints.fetch_names()
+    require_prerequisite(bool(available), "the server has no failpoints")
+    tested = {*WORKLOAD_FAILPOINTS, *COMPACTION_FAILPOINTS, *DEFRAG_FAILPOINTS, *STARTUP_FAILPOINTS}
+    assert available <= tested | EXCLUDED_FAILPOINTS

@@ -9,36 +9,39 @@ import pytest
 
 from tests.e2e.crash import flips
 from tests.harness.cluster import start_cluster
-from tests.harness.member import Member, MemberFactory
-from tests.harness.seeds import session_seed
+from tests.harness.member import MemberFactory, MemberProcess
+from tests.harness.seeds import get_session_seed
 
-Choose = Callable[[Sequence[Member], int], Member]
+VictimSelector = Callable[[Sequence[MemberProcess], int], MemberProcess]
 
-CASES: dict[str, tuple[Choose, str]] = {
+BIT_FLIP_CASES: dict[str, tuple[VictimSelector, str]] = {
     "all files of a member": (lambda members, _: members[2], "*"),
-    "all files of the leader": (lambda members, _: flips.lead(members, members[2]), "*"),
+    "all files of the leader": (
+        lambda members, _: flips.try_transfer_leadership(members, members[2]),
+        "*",
+    ),
     "the databases of two members": (lambda members, number: members[number % 2], "kvorum.mdb"),
 }
 
 
-@pytest.mark.parametrize("case", CASES)
-def test_bits_that_the_disk_has_changed(
+@pytest.mark.parametrize("case", BIT_FLIP_CASES)
+def test_cluster_recovers_from_bit_flips(
     case: str, members: MemberFactory, kvorum: Path, pytestconfig: pytest.Config
 ) -> None:
     """10,000 of them with --long."""
-    choose, only = CASES[case]
-    made = [
+    choose_victim, file_glob = BIT_FLIP_CASES[case]
+    cluster = [
         members(kvorum, name=f"m{number}", flags=["--self-check-interval=5s"])
         for number in range(3)
     ]
-    start_cluster(made)
+    start_cluster(cluster)
     is_long = pytestconfig.getoption("long")
-    load = flips.run(
-        made,
-        lambda number: choose(made, number),
+    workload = flips.run_bit_flip_rounds(
+        cluster,
+        lambda number: choose_victim(cluster, number),
         rounds=100 if is_long else 5,
-        flips=100 if is_long else 40,
-        seed=session_seed(),
-        only=only,
+        flips_per_round=100 if is_long else 40,
+        seed=get_session_seed(),
+        file_glob=file_glob,
     )
-    assert load.reads
+    assert workload.read_count

@@ -7,28 +7,28 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.crash.harness import CrashRun
+from tests.e2e.crash.harness import CrashRunner
 from tests.harness.member import MemberFactory
 
-CYCLES = 3
-FLAGS = ["--log-level=warn", "--snapshot-count=400"]
+DEFAULT_CRASH_CYCLES = 3
+MEMBER_FLAGS = ["--log-level=warn", "--snapshot-count=400"]
 
 
 @pytest.fixture
-def cycles(pytestconfig: pytest.Config) -> int:
-    given = pytestconfig.getoption("crash_cycles") or os.environ.get("KVORUM_CRASH_CYCLES")
-    return int(given or CYCLES)
+def crash_cycles(pytestconfig: pytest.Config) -> int:
+    configured = pytestconfig.getoption("crash_cycles") or os.environ.get("KVORUM_CRASH_CYCLES")
+    return int(configured or DEFAULT_CRASH_CYCLES)
 
 
 @pytest.mark.timeout(7200)
-def test_kills_under_load_lose_nothing(
-    members: MemberFactory, kvorum: Path, seed: int, cycles: int
+def test_sigkill_under_load_loses_no_data(
+    members: MemberFactory, kvorum: Path, seed: int, crash_cycles: int
 ) -> None:
-    print(f"crash run: --seed {seed} --crash-cycles {cycles}")
-    run = CrashRun(members(kvorum, flags=FLAGS), seed)
-    for number in range(cycles):
-        run.cycle(run.kill)
+    print(f"crash run: --seed {seed} --crash-cycles {crash_cycles}")
+    runner = CrashRunner(members(kvorum, flags=MEMBER_FLAGS), seed)
+    for number in range(crash_cycles):
+        runner.run_crash_cycle(runner.kill_at_random_time)
         if number % 3 == 2:
-            run.kill_while_starting()
-    print(f"{run.acked} acknowledged writes, {run.model.revision} revisions")
-    assert run.model.revision > cycles
+            runner.kill_while_starting()
+    print(f"{runner.acked} acknowledged writes, {runner.model.revision} revisions")
+    assert runner.model.revision > crash_cycles

@@ -10,84 +10,98 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.crash.harness import CrashRun
-from tests.e2e.crash.power import cut_power
-from tests.e2e.crash.shims import WAYS, build
-from tests.e2e.crash.workload import Epoch
-from tests.harness.binaries import is_kvorum
-from tests.harness.member import Member, MemberFactory
-from tests.harness.need import need
-from tests.harness.rpc import RpcFailed
+from tests.e2e.crash.harness import CrashRunner
+from tests.e2e.crash.power import simulate_power_loss
+from tests.e2e.crash.shims import WAL_SYNC_MODES, build_shims
+from tests.e2e.crash.workload import WorkloadEpoch
+from tests.harness.binaries import is_kvorum_binary
+from tests.harness.member import MemberFactory, MemberProcess
+from tests.harness.need import require_prerequisite
+from tests.harness.rpc import RpcFailedError
 
-CYCLES = 2
-MORE_CYCLES = 30
+DEFAULT_CRASH_CYCLES = 2
+MAX_EXTRA_CYCLES = 30
 """At most, until a cut undoes something: one may fall between two writes, or spare them all."""
-FLAGS = ["--log-level=warn", "--snapshot-count=200"]
+MEMBER_FLAGS = ["--log-level=warn", "--snapshot-count=200"]
 
 
 @pytest.fixture(scope="module")
-def shim(tmp_path_factory: pytest.TempPathFactory) -> str:
-    return build(tmp_path_factory.mktemp("shim"), "refuse_shim", "power_shim")
+def shim_libraries(tmp_path_factory: pytest.TempPathFactory) -> str:
+    return build_shims(tmp_path_factory.mktemp("shim"), "refuse_shim", "power_shim")
 
 
-def shim_env(shim: str, journal: Path, match: str) -> dict[str, str]:
+def make_shim_env(shim_libraries: str, journal: Path, match: str) -> dict[str, str]:
     return {
-        "LD_PRELOAD": shim,
+        "LD_PRELOAD": shim_libraries,
         "POWER_SHIM_JOURNAL": str(journal),
         "POWER_SHIM_MATCH": match,
     }
 
 
-class PowerCut:
+class PowerLossSimulator:
     """Ends an epoch with a kill, and takes away what was not on the disk."""
 
-    def __init__(self, run: CrashRun, journal: Path, seed: int) -> None:
-        self.run = run
+    def __init__(self, runner: CrashRunner, journal: Path, seed: int) -> None:
+        self.runner = runner
         self.journal = journal
         self.rng = random.Random(seed)
-        self.undone = 0
+        self.reverted_writes = 0
 
-    def __call__(self, epoch: Epoch) -> None:
-        self.run.kill(epoch)
-        self.undone += cut_power(self.journal, self.run.member.data_dir, self.rng)
+    def __call__(self, epoch: WorkloadEpoch) -> None:
+        self.runner.kill_at_random_time(epoch)
+        self.reverted_writes += simulate_power_loss(
+            self.journal, self.runner.member.data_dir, self.rng
+        )
 
 
-def power_run(member: Member, shim: str, seed: int) -> tuple[CrashRun, PowerCut]:
-    journal = member.folder / "journal"
-    member.env |= shim_env(shim, journal, "/member/")
+def make_power_loss_runner(
+    member: MemberProcess, shim_libraries: str, seed: int
+) -> tuple[CrashRunner, PowerLossSimulator]:
+    journal = member.directory / "journal"
+    member.env |= make_shim_env(shim_libraries, journal, "/member/")
     member.env["POWER_SHIM_SYNC_MICROSECONDS"] = "4000"
-    run = CrashRun(member, seed)
-    return run, PowerCut(run, journal, seed)
+    runner = CrashRunner(member, seed)
+    return runner, PowerLossSimulator(runner, journal, seed)
 
 
 @pytest.mark.timeout(7200)
-@pytest.mark.parametrize("way", ["by the kernel", "not there"])
-def test_power_cuts_lose_nothing_acknowledged(
+@pytest.mark.parametrize("sync_mode", ["by the kernel", "not there"])
+def test_acknowledged_writes_survive_power_loss(
     members: MemberFactory,
     kvorum: Path,
-    shim: str,
+    shim_libraries: str,
     seed: int,
-    way: str,
+    sync_mode: str,
     pytestconfig: pytest.Config,
 ) -> None:
-    need(is_kvorum(kvorum), "the shim works on dynamically linked programs only")
-    run, cut = power_run(members(kvorum, flags=FLAGS, env=WAYS[way]), shim, seed)
-    for _ in range(pytestconfig.getoption("crash_cycles") or CYCLES):
-        run.cycle(cut)
-    for _ in range(MORE_CYCLES):
-        if not cut.undone:
-            run.cycle(cut)
-    print(f"{run.acked} acknowledged writes, {cut.undone} writes to the disk undone")
-    assert cut.undone > 0, "every write was synced at once: the shim sees nothing"
+    require_prerequisite(
+        is_kvorum_binary(kvorum), "the shim works on dynamically linked programs only"
+    )
+    runner, power_loss = make_power_loss_runner(
+        members(kvorum, flags=MEMBER_FLAGS, env=WAL_SYNC_MODES[sync_mode]), shim_libraries, seed
+    )
+    for _ in range(pytestconfig.getoption("crash_cycles") or DEFAULT_CRASH_CYCLES):
+        runner.run_crash_cycle(power_loss)
+    for _ in range(MAX_EXTRA_CYCLES):
+        if not power_loss.reverted_writes:
+            runner.run_crash_cycle(power_loss)
+    print(
+        f"{runner.acked} acknowledged writes, {power_loss.reverted_writes} writes to the disk undone"
+    )
+    assert power_loss.reverted_writes > 0, "every write was synced at once: the shim sees nothing"
 
 
-def test_a_server_that_does_not_sync_is_found(
-    members: MemberFactory, kvorum: Path, shim: str
+def test_server_without_fsync_is_detected(
+    members: MemberFactory, kvorum: Path, shim_libraries: str
 ) -> None:
     """--unsafe-no-fsync does what it says, and the test above would notice."""
-    need(is_kvorum(kvorum), "the shim works on dynamically linked programs only")
-    run, cut = power_run(members(kvorum, flags=[*FLAGS, "--unsafe-no-fsync"]), shim, 3)
-    cut.rng.choice = max  # type: ignore[method-assign,assignment]
-    run.cycle(run.kill)
-    with pytest.raises((AssertionError, RpcFailed)):
-        run.cycle(cut)
+    require_prerequisite(
+        is_kvorum_binary(kvorum), "the shim works on dynamically linked programs only"
+    )
+    runner, power_loss = make_power_loss_runner(
+        members(kvorum, flags=[*MEMBER_FLAGS, "--unsafe-no-fsync"]), shim_libraries, 3
+    )
+    power_loss.rng.choice = max  # type: ignore[method-assign,assignment]
+    runner.run_crash_cycle(runner.kill_at_random_time)
+    with pytest.raises((AssertionError, RpcFailedError)):
+        runner.run_crash_cycle(power_loss)

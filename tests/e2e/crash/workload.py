@@ -10,7 +10,16 @@ from typing import Any
 
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import mvccpb
-from tests.e2e.crash.history import Event, Grant, Op, Outcome, Pair, Read, Recorder, Watched
+from tests.e2e.crash.history import (
+    HistoryRecorder,
+    KeyState,
+    LeaseGrantOp,
+    ReadOp,
+    RequestOutcome,
+    StoreEvent,
+    WatchHistory,
+    WriteOp,
+)
 from tests.harness.rpc import (
     COMPACT,
     DEFRAGMENT,
@@ -22,253 +31,281 @@ from tests.harness.rpc import (
     RANGE,
     TXN,
     WATCH_PATH,
-    Client,
-    Reply,
-    Rpc,
+    GrpcClient,
+    RpcMethod,
+    RpcResult,
 )
 
-JOIN_SECONDS = 30.0
-CALL_SECONDS = 10.0
-_LEASE_TTL = 3600
+JOIN_TIMEOUT_SECONDS = 30.0
+RPC_TIMEOUT_SECONDS = 10.0
+_LEASE_TTL_SECONDS = 3600
 
 # Statuses after which the request may or may not have been carried out.
-_OPEN = {"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "UNKNOWN", "INTERNAL"}
+_AMBIGUOUS_CODES = {"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "UNKNOWN", "INTERNAL"}
 
 
-def outcome_of(reply: Reply) -> Outcome:
+def classify_reply(reply: RpcResult) -> RequestOutcome:
     if reply.ok:
-        return Outcome.ACKED
+        return RequestOutcome.ACKED
     # A put refused for want of space has been applied all the same.
-    full = reply.code == "RESOURCE_EXHAUSTED"
-    return Outcome.UNKNOWN if full or reply.code in _OPEN else Outcome.REFUSED
+    is_out_of_space = reply.code == "RESOURCE_EXHAUSTED"
+    return (
+        RequestOutcome.UNKNOWN
+        if is_out_of_space or reply.code in _AMBIGUOUS_CODES
+        else RequestOutcome.REJECTED
+    )
 
 
 @dataclass(slots=True)
-class Mind:
+class ClientState:
     """What a client remembers over the deaths of the server."""
 
     name: str
     rng: random.Random
-    number: int = 0
+    value_count: int = 0
     lease: int = 0
 
-    def value(self, padding: int = 0) -> bytes:
+    def make_unique_value(self, padding: int = 0) -> bytes:
         """A value that nobody writes again."""
-        self.number += 1
-        return b"%s:%d:%s" % (self.name.encode(), self.number, b"." * padding)
+        self.value_count += 1
+        return b"%s:%d:%s" % (self.name.encode(), self.value_count, b"." * padding)
 
-    def key(self) -> bytes:
+    def choose_key(self) -> bytes:
         return b"%s/%02d" % (self.name.encode(), self.rng.randrange(20))
 
 
-class Worker:
-    """One client thread of one epoch; ends with ``stop`` or at the first unanswered request."""
+class ClientWorker:
+    """One client thread of one epoch; ends with ``stop_event`` or at the first unanswered request."""
 
-    def __init__(self, epoch: Epoch, mind: Mind, action: Callable[[Worker], bool]) -> None:
+    def __init__(
+        self, epoch: WorkloadEpoch, state: ClientState, action: Callable[[ClientWorker], bool]
+    ) -> None:
         self.epoch = epoch
-        self.mind = mind
-        self.client = Client(epoch.endpoint)
+        self.state = state
+        self.client = GrpcClient(epoch.endpoint)
         self._action = action
-        self.thread = threading.Thread(target=self._loop, name=mind.name, daemon=True)
+        self.thread = threading.Thread(target=self._run_actions, name=state.name, daemon=True)
 
-    def _loop(self) -> None:
+    def _run_actions(self) -> None:
         try:
-            while not self.epoch.stop.is_set() and self._action(self):
+            while not self.epoch.stop_event.is_set() and self._action(self):
                 pass
         finally:
             self.client.close()
 
-    def write(self, op: Op, rpc: Rpc, request: Any) -> bool:
+    def send_write(self, op: WriteOp, rpc: RpcMethod, request: Any) -> bool:
         """Send one write, and record what became of it. False: the server is gone."""
         recorder = self.epoch.recorder
         recorder.ops.append(op)
-        reply = self.client.raw(rpc.path, request.SerializeToString(), timeout=CALL_SECONDS)
-        op.returned = recorder.tick()
-        op.outcome = outcome_of(reply)
-        if op.outcome is Outcome.ACKED:
+        reply = self.client.call_raw(
+            rpc.path, request.SerializeToString(), timeout=RPC_TIMEOUT_SECONDS
+        )
+        op.returned = recorder.next_timestamp()
+        op.outcome = classify_reply(reply)
+        if op.outcome is RequestOutcome.ACKED:
             response = rpc.response.FromString(reply.body)
             changed = rpc is not DELETE_RANGE or response.deleted > 0
             op.revision = response.header.revision if changed else 0
-            recorder.note_ack()
-        return op.outcome is not Outcome.UNKNOWN
+            recorder.record_ack()
+        return op.outcome is not RequestOutcome.UNKNOWN
 
-    def op(self, puts: dict[bytes, bytes], deletes: tuple[bytes, ...] = (), **more: int) -> Op:
-        return Op(self.mind.name, puts, deletes, self.epoch.recorder.tick(), **more)
+    def make_write_op(
+        self, puts: dict[bytes, bytes], deletes: tuple[bytes, ...] = (), **fields: int
+    ) -> WriteOp:
+        return WriteOp(
+            self.state.name, puts, deletes, self.epoch.recorder.next_timestamp(), **fields
+        )
 
 
 @dataclass(slots=True)
-class Epoch:
+class WorkloadEpoch:
     """Everything that runs between two deaths of the server."""
 
     endpoint: str
-    recorder: Recorder
-    base: int = 1  # the store's revision when the epoch begins
-    stop: threading.Event = field(default_factory=threading.Event)
-    workers: list[Worker] = field(default_factory=list)
-    watchers: list[Watcher] = field(default_factory=list)
+    recorder: HistoryRecorder
+    start_revision: int = 1  # the store's revision when the epoch begins
+    stop_event: threading.Event = field(default_factory=threading.Event)
+    workers: list[ClientWorker] = field(default_factory=list)
+    watchers: list[WatchRecorder] = field(default_factory=list)
 
-    def start(self, minds: dict[str, Mind], watches: list[Watched]) -> None:
-        for name, mind in minds.items():
-            action = ACTIONS[name.rstrip("0123456789")]
-            self.workers.append(Worker(self, mind, action))
-        self.watchers = [Watcher(self.endpoint, watched) for watched in watches]
+    def start(self, client_states: dict[str, ClientState], watches: list[WatchHistory]) -> None:
+        for name, state in client_states.items():
+            action = CLIENT_ACTIONS[name.rstrip("0123456789")]
+            self.workers.append(ClientWorker(self, state, action))
+        self.watchers = [WatchRecorder(self.endpoint, history) for history in watches]
         for worker in self.workers:
             worker.thread.start()
 
     def join(self) -> None:
-        """Wait for all clients, after the server's death or after ``stop``."""
-        self.stop.set()
-        self.recorder.end()
+        """Wait for all clients, after the server's death or after ``stop_event``."""
+        self.stop_event.set()
+        self.recorder.finish()
         for worker in self.workers:
-            worker.thread.join(JOIN_SECONDS)
-            assert not worker.thread.is_alive(), f"client {worker.mind.name} hangs"
+            worker.thread.join(JOIN_TIMEOUT_SECONDS)
+            assert not worker.thread.is_alive(), f"client {worker.state.name} hangs"
         for watcher in self.watchers:
             watcher.close()
 
 
-def put(worker: Worker) -> bool:
-    mind = worker.mind
-    op = worker.op({mind.key(): mind.value(mind.rng.choice([0, 0, 0, 300, 5000]))})
+def put_random_key(worker: ClientWorker) -> bool:
+    state = worker.state
+    op = worker.make_write_op(
+        {state.choose_key(): state.make_unique_value(state.rng.choice([0, 0, 0, 300, 5000]))}
+    )
     ((key, value),) = op.puts.items()
-    return worker.write(op, PUT, pb.PutRequest(key=key, value=value))
+    return worker.send_write(op, PUT, pb.PutRequest(key=key, value=value))
 
 
-def put_or_delete(worker: Worker) -> bool:
-    if worker.mind.rng.random() < 0.6:
-        return put(worker)
-    op = worker.op({}, (worker.mind.key(),))
-    return worker.write(op, DELETE_RANGE, pb.DeleteRangeRequest(key=op.deletes[0]))
+def put_or_delete_key(worker: ClientWorker) -> bool:
+    if worker.state.rng.random() < 0.6:
+        return put_random_key(worker)
+    op = worker.make_write_op({}, (worker.state.choose_key(),))
+    return worker.send_write(op, DELETE_RANGE, pb.DeleteRangeRequest(key=op.deletes[0]))
 
 
-def txn(worker: Worker) -> bool:
+def send_random_txn(worker: ClientWorker) -> bool:
     """Several puts and one deletion that belong together."""
-    mind = worker.mind
-    keys = sorted({mind.key() for _ in range(5)})
-    gone = tuple(keys[:1]) if len(keys) > 2 else ()
-    op = worker.op({key: mind.value() for key in keys[len(gone) :]}, gone)
+    state = worker.state
+    keys = sorted({state.choose_key() for _ in range(5)})
+    deleted_keys = tuple(keys[:1]) if len(keys) > 2 else ()
+    op = worker.make_write_op(
+        {key: state.make_unique_value() for key in keys[len(deleted_keys) :]}, deleted_keys
+    )
     ops = [
         pb.RequestOp(request_put=pb.PutRequest(key=key, value=value))
         for key, value in op.puts.items()
     ]
-    ops += [pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key)) for key in gone]
-    mind.rng.shuffle(ops)
-    return worker.write(op, TXN, pb.TxnRequest(success=ops))
+    ops += [
+        pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key)) for key in deleted_keys
+    ]
+    state.rng.shuffle(ops)
+    return worker.send_write(op, TXN, pb.TxnRequest(success=ops))
 
 
-def lease(worker: Worker) -> bool:
+def run_random_lease_op(worker: ClientWorker) -> bool:
     """Hold a lease with keys on it; now and then end it and take the next."""
-    mind = worker.mind
-    roll = mind.rng.random()
-    if mind.lease == 0 or roll < 0.08:
-        return _new_lease(worker)
+    state = worker.state
+    roll = state.rng.random()
+    if state.lease == 0 or roll < 0.08:
+        return _replace_lease(worker)
     if roll < 0.15:
-        return _keep_alive(worker)
-    op = worker.op({mind.key(): mind.value()}, lease=mind.lease)
+        return _send_keep_alive(worker)
+    op = worker.make_write_op({state.choose_key(): state.make_unique_value()}, lease=state.lease)
     ((key, value),) = op.puts.items()
-    return worker.write(op, PUT, pb.PutRequest(key=key, value=value, lease=mind.lease))
+    return worker.send_write(op, PUT, pb.PutRequest(key=key, value=value, lease=state.lease))
 
 
-def _new_lease(worker: Worker) -> bool:
-    mind = worker.mind
-    if mind.lease:
-        old, mind.lease = mind.lease, 0
-        op = worker.op({}, revokes=old)
-        if not worker.write(op, LEASE_REVOKE, pb.LeaseRevokeRequest(ID=old)):
+def _replace_lease(worker: ClientWorker) -> bool:
+    state = worker.state
+    if state.lease:
+        old, state.lease = state.lease, 0
+        op = worker.make_write_op({}, revokes=old)
+        if not worker.send_write(op, LEASE_REVOKE, pb.LeaseRevokeRequest(ID=old)):
             return False
-    grant = Grant(mind.rng.getrandbits(60) + 1, _LEASE_TTL)
+    grant = LeaseGrantOp(state.rng.getrandbits(60) + 1, _LEASE_TTL_SECONDS)
     worker.epoch.recorder.grants.append(grant)
     request = pb.LeaseGrantRequest(ID=grant.lease, TTL=grant.ttl)
-    reply = worker.client.raw(LEASE_GRANT.path, request.SerializeToString(), timeout=CALL_SECONDS)
-    grant.outcome = outcome_of(reply)
+    reply = worker.client.call_raw(
+        LEASE_GRANT.path, request.SerializeToString(), timeout=RPC_TIMEOUT_SECONDS
+    )
+    grant.outcome = classify_reply(reply)
     if reply.ok:
-        mind.lease = grant.lease
+        state.lease = grant.lease
     return reply.ok
 
 
-def _keep_alive(worker: Worker) -> bool:
-    answered = threading.Event()
-    stream = worker.client.stream(KEEP_ALIVE_PATH)
-    stream.start(lambda _: answered.set(), lambda _: answered.set())
-    stream.send(pb.LeaseKeepAliveRequest(ID=worker.mind.lease).SerializeToString())
-    alive = answered.wait(CALL_SECONDS) and stream.status is None
+def _send_keep_alive(worker: ClientWorker) -> bool:
+    responded = threading.Event()
+    stream = worker.client.open_stream(KEEP_ALIVE_PATH)
+    stream.start(lambda _: responded.set(), lambda _: responded.set())
+    stream.send(pb.LeaseKeepAliveRequest(ID=worker.state.lease).SerializeToString())
+    alive = responded.wait(RPC_TIMEOUT_SECONDS) and stream.status is None
     stream.close()
     return alive
 
 
-def read(worker: Worker) -> bool:
-    mind, recorder = worker.mind, worker.epoch.recorder
-    key = b"%s/%02d" % (mind.rng.choice(WRITERS).encode(), mind.rng.randrange(20))
-    invoked = recorder.tick()
+def read_random_key(worker: ClientWorker) -> bool:
+    state, recorder = worker.state, worker.epoch.recorder
+    key = b"%s/%02d" % (state.rng.choice(WRITER_NAMES).encode(), state.rng.randrange(20))
+    invoked = recorder.next_timestamp()
     request = pb.RangeRequest(key=key)
-    reply = worker.client.raw(RANGE.path, request.SerializeToString(), timeout=CALL_SECONDS)
+    reply = worker.client.call_raw(
+        RANGE.path, request.SerializeToString(), timeout=RPC_TIMEOUT_SECONDS
+    )
     if not reply.ok:
         return False
     response = pb.RangeResponse.FromString(reply.body)
-    pair = pair_of(response.kvs[0]) if response.kvs else None
-    recorder.reads.append(Read(key, invoked, recorder.tick(), response.header.revision, pair))
+    key_state = convert_key_value(response.kvs[0]) if response.kvs else None
+    recorder.reads.append(
+        ReadOp(key, invoked, recorder.next_timestamp(), response.header.revision, key_state)
+    )
     return True
 
 
-def compact(worker: Worker) -> bool:
+def compact_old_revisions(worker: ClientWorker) -> bool:
     """Compact some of what was there before this epoch (all watches have seen it), and rest."""
     epoch, recorder = worker.epoch, worker.epoch.recorder
-    if not recorder.wait_acks(recorder.acked + 100, 0.5):
-        return not epoch.stop.is_set()
-    if recorder.compact_asked >= epoch.base:
-        return not epoch.stop.is_set()
-    revision = worker.mind.rng.randint(recorder.compact_asked + 1, epoch.base)
-    recorder.compact_asked = revision
-    request = pb.CompactionRequest(revision=revision, physical=worker.mind.rng.random() < 0.5)
-    reply = worker.client.raw(COMPACT.path, request.SerializeToString(), timeout=CALL_SECONDS)
+    if not recorder.wait_for_acks(recorder.ack_count + 100, 0.5):
+        return not epoch.stop_event.is_set()
+    if recorder.compact_requested >= epoch.start_revision:
+        return not epoch.stop_event.is_set()
+    revision = worker.state.rng.randint(recorder.compact_requested + 1, epoch.start_revision)
+    recorder.compact_requested = revision
+    request = pb.CompactionRequest(revision=revision, physical=worker.state.rng.random() < 0.5)
+    reply = worker.client.call_raw(
+        COMPACT.path, request.SerializeToString(), timeout=RPC_TIMEOUT_SECONDS
+    )
     if reply.ok:
         recorder.compacted = revision
     return reply.ok
 
 
-def defragment(worker: Worker) -> bool:
-    reply = worker.client.raw(DEFRAGMENT.path, b"", timeout=CALL_SECONDS)
-    return reply.ok and worker.epoch.recorder.wait_acks(worker.epoch.recorder.acked + 200, 1.0)
+def defragment_database(worker: ClientWorker) -> bool:
+    reply = worker.client.call_raw(DEFRAGMENT.path, b"", timeout=RPC_TIMEOUT_SECONDS)
+    return reply.ok and worker.epoch.recorder.wait_for_acks(
+        worker.epoch.recorder.ack_count + 200, 1.0
+    )
 
 
-ACTIONS: dict[str, Callable[[Worker], bool]] = {
-    "put": put,
-    "del": put_or_delete,
-    "txn": txn,
-    "lease": lease,
-    "read": read,
-    "compact": compact,
-    "defrag": defragment,
+CLIENT_ACTIONS: dict[str, Callable[[ClientWorker], bool]] = {
+    "put": put_random_key,
+    "del": put_or_delete_key,
+    "txn": send_random_txn,
+    "lease": run_random_lease_op,
+    "read": read_random_key,
+    "compact": compact_old_revisions,
+    "defrag": defragment_database,
 }
-WRITERS = ["put1", "put2", "put3", "del1", "del2", "txn1", "txn2", "lease1", "lease2"]
+WRITER_NAMES = ["put1", "put2", "put3", "del1", "del2", "txn1", "txn2", "lease1", "lease2"]
 
 
-def make_minds(seed: int, *, compacting: bool = True) -> dict[str, Mind]:
-    names = [*WRITERS, "read1", "read2", *(["compact1"] if compacting else [])]
-    return {name: Mind(name, random.Random(f"{seed} {name}")) for name in names}
+def make_client_states(seed: int, *, compacting: bool = True) -> dict[str, ClientState]:
+    names = [*WRITER_NAMES, "read1", "read2", *(["compact1"] if compacting else [])]
+    return {name: ClientState(name, random.Random(f"{seed} {name}")) for name in names}
 
 
-def make_watches() -> list[Watched]:
+def make_watch_histories() -> list[WatchHistory]:
     """Over everything, over one client's keys, over one key."""
     return [
-        Watched("all", b"\0", b"\xff" * 4, 1),
-        Watched("txn1", b"txn1/", b"txn10", 1),
-        Watched("one key", b"del1/07", b"del1/07\0", 1),
+        WatchHistory("all", b"\0", b"\xff" * 4, 1),
+        WatchHistory("txn1", b"txn1/", b"txn10", 1),
+        WatchHistory("one key", b"del1/07", b"del1/07\0", 1),
     ]
 
 
-class Watcher:
+class WatchRecorder:
     """One stream of a watch that goes on where the last stream ended."""
 
-    def __init__(self, endpoint: str, watched: Watched) -> None:
-        self.watched = watched
+    def __init__(self, endpoint: str, history: WatchHistory) -> None:
+        self.history = history
         self.changed = threading.Condition()
-        self.ended: Reply | None = None
-        self.refused = ""
-        self._client = Client(endpoint)
-        self._stream = self._client.stream(WATCH_PATH)
+        self.end_status: RpcResult | None = None
+        self.cancel_reason = ""
+        self._client = GrpcClient(endpoint)
+        self._stream = self._client.open_stream(WATCH_PATH)
         self._stream.start(self._on_message, self._on_end)
         create = pb.WatchCreateRequest(
-            key=watched.first, range_end=watched.end, start_revision=watched.next_revision
+            key=history.start, range_end=history.finish, start_revision=history.next_revision
         )
         self._stream.send(pb.WatchRequest(create_request=create).SerializeToString())
 
@@ -276,29 +313,30 @@ class Watcher:
         response = pb.WatchResponse.FromString(message)
         with self.changed:
             if response.canceled:
-                self.refused = f"cancelled, compact revision {response.compact_revision}"
+                self.cancel_reason = f"cancelled, compact revision {response.compact_revision}"
             for event in response.events:
-                self.watched.events.append(event_of(event))
-                self.watched.next_revision = event.kv.mod_revision + 1
+                self.history.events.append(convert_watch_event(event))
+                self.history.next_revision = event.kv.mod_revision + 1
             self.changed.notify_all()
 
-    def _on_end(self, status: Reply) -> None:
+    def _on_end(self, status: RpcResult) -> None:
         with self.changed:
-            self.ended = status
+            self.end_status = status
             self.changed.notify_all()
 
-    def wait_count(self, count: int, timeout: float) -> None:
+    def wait_for_event_count(self, count: int, timeout: float) -> None:
         """Wait until the watch has that many events; what is wrong is the checks' business."""
         with self.changed:
             self.changed.wait_for(
-                lambda: len(self.watched.events) >= count or self.ended is not None, timeout
+                lambda: len(self.history.events) >= count or self.end_status is not None, timeout
             )
 
-    def wait_revision(self, revision: int, timeout: float) -> None:
+    def wait_for_revision(self, revision: int, timeout: float) -> None:
         """Wait for an event of ``revision`` or later."""
         with self.changed:
             self.changed.wait_for(
-                lambda: self.watched.next_revision > revision or self.ended is not None, timeout
+                lambda: self.history.next_revision > revision or self.end_status is not None,
+                timeout,
             )
 
     def close(self) -> None:
@@ -306,12 +344,12 @@ class Watcher:
         self._client.close()
 
 
-def event_of(event: Any) -> Event:
+def convert_watch_event(event: Any) -> StoreEvent:
     kv = event.kv
     if event.type == mvccpb.Event.DELETE:
-        return Event(kv.mod_revision, kv.key, None)
-    return Event(kv.mod_revision, kv.key, kv.value, kv.create_revision, kv.version, kv.lease)
+        return StoreEvent(kv.mod_revision, kv.key, None)
+    return StoreEvent(kv.mod_revision, kv.key, kv.value, kv.create_revision, kv.version, kv.lease)
 
 
-def pair_of(kv: Any) -> Pair:
-    return Pair(kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
+def convert_key_value(kv: Any) -> KeyState:
+    return KeyState(kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)

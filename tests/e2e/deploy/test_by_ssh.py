@@ -14,21 +14,21 @@ from typing import Final
 
 import pytest
 
-from kvorum.commands.cli.service import closed_to_others
-from tests.harness.member import OURS
-from tests.harness.need import need
-from tests.harness.network import Network, inside, why_not
+from kvorum.commands.cli.service import find_not_world_readable
+from tests.harness.member import KVORUM_BINARY
+from tests.harness.need import require_prerequisite
+from tests.harness.network import NamespaceNetwork, get_netns_skip_reason, make_netns_command
 from tests.harness.project import ROOT
 
-SCRIPT: Final = ROOT / "deploy" / "cluster.sh"
+CLUSTER_SCRIPT: Final = ROOT / "deploy" / "cluster.sh"
 
-SSH: Final = """#!/bin/sh
+FAKE_SSH: Final = """#!/bin/sh
 machine=${1#root@}; shift
 export KVORUM_DIR="$MACHINES/$machine"
 exec ip netns exec "$machine" unshare --mount sh "$MACHINES/enter" "$@"
 """
 
-ENTER: Final = """
+ENTER_SCRIPT: Final = """
 mount -t tmpfs tmpfs /etc/systemd/system
 if [ -n "$CLOSED" ]; then # the service wants an interpreter that all users can read
     mkdir -p "$KVORUM_DIR-python"
@@ -40,7 +40,7 @@ fi
 exec "$@"
 """
 
-SYSTEMCTL: Final = """#!/bin/sh
+FAKE_SYSTEMCTL: Final = """#!/bin/sh
 case $1 in
 is-active) test -e "$KVORUM_DIR.pid" ;;
 enable)
@@ -51,54 +51,58 @@ esac
 """
 
 
-class Machines:
+class FakeSSHHosts:
     """Those of a network, by the names of their namespaces."""
 
-    def __init__(self, folder: Path, network: Network) -> None:
-        self.names = [place.namespace for place in network.places]
-        self._folder = folder
-        for name, text in {"ssh": SSH, "systemctl": SYSTEMCTL, "enter": ENTER}.items():
-            (folder / name).write_text(text)
-            (folder / name).chmod(0o755)
+    def __init__(self, directory: Path, network: NamespaceNetwork) -> None:
+        self.names = [host.namespace for host in network.hosts]
+        self._directory = directory
+        for name, text in {
+            "ssh": FAKE_SSH,
+            "systemctl": FAKE_SYSTEMCTL,
+            "enter": ENTER_SCRIPT,
+        }.items():
+            (directory / name).write_text(text)
+            (directory / name).chmod(0o755)
         for name in self.names:  # as on any machine, there is a way to others
             route = ["ip", "route", "add", "default", "dev", "peers"]
-            subprocess.run(inside(name, route), check=True)
+            subprocess.run(make_netns_command(name, route), check=True)
         self._env = os.environ | {
-            "PATH": f"{folder}:{OURS.parent}:{os.environ['PATH']}",
-            "MACHINES": str(folder),
+            "PATH": f"{directory}:{KVORUM_BINARY.parent}:{os.environ['PATH']}",
+            "MACHINES": str(directory),
             "PYTHON": sys.base_prefix,
-            "CLOSED": str(closed_to_others([Path(sys.executable).resolve()]) or ""),
+            "CLOSED": str(find_not_world_readable([Path(sys.executable).resolve()]) or ""),
         }
 
     def run(self, *command: str | Path) -> subprocess.CompletedProcess[str]:
-        done = subprocess.run(
+        result = subprocess.run(
             command, env=self._env, capture_output=True, text=True, check=False, timeout=300
         )
-        assert done.returncode == 0, done.stderr
-        return done
+        assert result.returncode == 0, result.stderr
+        return result
 
     def close(self) -> None:
-        for file in self._folder.glob("*.pid"):
+        for file in self._directory.glob("*.pid"):
             os.kill(int(file.read_text()), signal.SIGKILL)
 
 
 @pytest.fixture
-def machines(tmp_path: Path) -> Iterator[Machines]:
-    need(not why_not(), why_not())
-    network = Network(3)
-    made = Machines(tmp_path, network)
-    yield made
-    made.close()
+def hosts(tmp_path: Path) -> Iterator[FakeSSHHosts]:
+    require_prerequisite(not get_netns_skip_reason(), get_netns_skip_reason())
+    network = NamespaceNetwork(3)
+    fake_hosts = FakeSSHHosts(tmp_path, network)
+    yield fake_hosts
+    fake_hosts.close()
     network.close()
 
 
-def test_a_cluster_by_ssh(machines: Machines) -> None:
-    *two, last = machines.names
-    said = machines.run("sh", SCRIPT, *two).stderr
-    assert "password" in said
-    assert "kv1." not in said  # a token is not for the screen here
-    machines.run("sh", SCRIPT, two[0], last)
-    for name in machines.names:
-        machines.run("ssh", name, "kvorumctl", "put", name, "hello")
-    members = machines.run("ssh", last, "kvorumctl", "member", "list").stdout.splitlines()
+def test_script_creates_and_extends_cluster_over_ssh(hosts: FakeSSHHosts) -> None:
+    *first_two, last = hosts.names
+    stderr = hosts.run("sh", CLUSTER_SCRIPT, *first_two).stderr
+    assert "password" in stderr
+    assert "kv1." not in stderr  # a token is not for the screen here
+    hosts.run("sh", CLUSTER_SCRIPT, first_two[0], last)
+    for name in hosts.names:
+        hosts.run("ssh", name, "kvorumctl", "put", name, "hello")
+    members = hosts.run("ssh", last, "kvorumctl", "member", "list").stdout.splitlines()
     assert [line.rpartition(", ")[2] for line in members] == ["false"] * 3

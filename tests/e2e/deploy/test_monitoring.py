@@ -13,18 +13,18 @@ from typing import Any, Final
 import pytest
 import yaml
 
-from kvorum.common.telemetry import BackupMetrics, Telemetry
-from kvorum.member.api.http.metrics import process_registry
-from tests.harness.need import need
+from kvorum.common.telemetry import BackupMetrics, MemberMetrics
+from kvorum.member.api.http.metrics import build_process_metrics
+from tests.harness.need import require_prerequisite
 from tests.harness.project import ROOT
 
-DEPLOY: Final = ROOT / "deploy"
-RULES: Final = DEPLOY / "prometheus-rules.yaml"
-DASHBOARD: Final = DEPLOY / "grafana-dashboard.json"
-ALERTS: Final = Path(__file__).with_name("alerts.yaml")
-METRIC: Final = re.compile(r"\b(?:etcd|grpc_server|kvorum|process)_\w+")
+DEPLOY_DIR: Final = ROOT / "deploy"
+RULES_PATH: Final = DEPLOY_DIR / "prometheus-rules.yaml"
+DASHBOARD_PATH: Final = DEPLOY_DIR / "grafana-dashboard.json"
+ALERT_TESTS_PATH: Final = Path(__file__).with_name("alerts.yaml")
+METRIC_PATTERN: Final = re.compile(r"\b(?:etcd|grpc_server|kvorum|process)_\w+")
 
-MIXIN: Final = (
+ETCD_MIXIN_METRICS: Final = (
     "etcd_disk_backend_commit_duration_seconds_bucket",
     "etcd_disk_wal_fsync_duration_seconds_bucket",
     "etcd_mvcc_db_total_size_in_bytes",
@@ -41,56 +41,61 @@ MIXIN: Final = (
 """What the alerts of etcd's own mixin ask for."""
 
 
-def promtool(*words: str | Path) -> None:
-    program = which("promtool")
-    need(program is not None, "promtool is missing: it is in Debian's package prometheus")
-    done = subprocess.run([str(program), *words], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+def run_promtool(*args: str | Path) -> None:
+    executable = which("promtool")
+    require_prerequisite(
+        executable is not None, "promtool is missing: it is in Debian's package prometheus"
+    )
+    result = subprocess.run([str(executable), *args], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
-def rules() -> list[dict[str, Any]]:
-    (group,) = yaml.safe_load(RULES.read_text())["groups"]
+def load_alert_rules() -> list[dict[str, Any]]:
+    (group,) = yaml.safe_load(RULES_PATH.read_text())["groups"]
     return list(group["rules"])
 
 
-def panels() -> list[str]:
+def load_dashboard_queries() -> list[str]:
     """The expressions of the dashboard, with its variables filled in."""
-    found = json.loads(DASHBOARD.read_text())["panels"]
-    texts = [target["expr"] for panel in found for target in panel["targets"]]
-    return [text.replace("$__rate_interval", "1m").replace("$job", "kvorum") for text in texts]
+    panels = json.loads(DASHBOARD_PATH.read_text())["panels"]
+    queries = [target["expr"] for panel in panels for target in panel["targets"]]
+    return [query.replace("$__rate_interval", "1m").replace("$job", "kvorum") for query in queries]
 
 
 def test_each_alert_fires_when_it_should() -> None:
-    promtool("test", "rules", ALERTS)
-    fired = set(re.findall(r'alertname="(\w+)"', ALERTS.read_text()))
-    assert fired == {rule["alert"] for rule in rules()}
+    run_promtool("test", "rules", ALERT_TESTS_PATH)
+    fired = set(re.findall(r'alertname="(\w+)"', ALERT_TESTS_PATH.read_text()))
+    assert fired == {rule["alert"] for rule in load_alert_rules()}
 
 
-def test_prometheus_takes_what_the_dashboard_asks(tmp_path: Path) -> None:
-    asked = [{"record": f"panel:{number}", "expr": text} for number, text in enumerate(panels())]
+def test_dashboard_queries_are_valid_promql(tmp_path: Path) -> None:
+    rules = [
+        {"record": f"panel:{number}", "expr": query}
+        for number, query in enumerate(load_dashboard_queries())
+    ]
     file = tmp_path / "panels.yaml"
-    file.write_text(yaml.safe_dump({"groups": [{"name": "panels", "rules": asked}]}))
-    promtool("check", "rules", file)
+    file.write_text(yaml.safe_dump({"groups": [{"name": "panels", "rules": rules}]}))
+    run_promtool("check", "rules", file)
 
 
-@pytest.mark.parametrize("asker", ["rules", "dashboard", "mixin"])
-def test_a_member_serves_what_is_asked_for(asker: str, served: set[str]) -> None:
-    asked = {
-        "rules": METRIC.findall(" ".join(rule["expr"] for rule in rules())),
-        "dashboard": METRIC.findall(" ".join(panels())),
-        "mixin": MIXIN,
-    }[asker]
-    assert asked
-    assert set(asked) - served == set()
+@pytest.mark.parametrize("consumer", ["rules", "dashboard", "mixin"])
+def test_member_exports_all_queried_metrics(consumer: str, exported_metrics: set[str]) -> None:
+    queried = {
+        "rules": METRIC_PATTERN.findall(" ".join(rule["expr"] for rule in load_alert_rules())),
+        "dashboard": METRIC_PATTERN.findall(" ".join(load_dashboard_queries())),
+        "mixin": ETCD_MIXIN_METRICS,
+    }[consumer]
+    assert queried
+    assert set(queried) - exported_metrics == set()
 
 
 @pytest.fixture(scope="module")
-def served() -> set[str]:
+def exported_metrics() -> set[str]:
     """The metrics of a member, by name, those too that have no values before something happens."""
     names = set()
-    own = Telemetry(extensive=True).registry
-    BackupMetrics(own)
-    for registry in (own, process_registry()):
+    member_registry = MemberMetrics(extensive=True).registry
+    BackupMetrics(member_registry)
+    for registry in (member_registry, build_process_metrics()):
         for family in registry:
             names.add(f"{family.name}_bucket" if family.kind == "histogram" else family.name)
     return names

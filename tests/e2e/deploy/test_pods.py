@@ -18,54 +18,67 @@ import pytest
 import yaml
 
 from kvorum.client import Client
-from tests.harness.member import OURS, ended
-from tests.harness.need import need
-from tests.harness.network import Network, Place, inside, why_not
+from tests.harness.member import KVORUM_BINARY, wait_for_exit_code
+from tests.harness.need import require_prerequisite
+from tests.harness.network import (
+    NamespaceHost,
+    NamespaceNetwork,
+    get_netns_skip_reason,
+    make_netns_command,
+)
 from tests.harness.project import ROOT
 from tests.harness.wait import wait_for
 
-MANIFESTS: Final = ROOT / "deploy" / "kubernetes.yaml"
-NAMED: Final = 'mount --bind "$0" /etc/hosts && exec "$@"'
+MANIFESTS_PATH: Final = ROOT / "deploy" / "kubernetes.yaml"
+MOUNT_HOSTS_SCRIPT: Final = 'mount --bind "$0" /etc/hosts && exec "$@"'
 
 
-def container() -> Any:
-    first = next(yaml.safe_load_all(MANIFESTS.read_text()))
-    return first["spec"]["template"]["spec"]["containers"][0]
+def load_container_spec() -> Any:
+    stateful_set = next(yaml.safe_load_all(MANIFESTS_PATH.read_text()))
+    return stateful_set["spec"]["template"]["spec"]["containers"][0]
 
 
 class Pod:
     """One of the StatefulSet. It keeps its name and its disk."""
 
-    def __init__(self, folder: Path, name: str, place: Place) -> None:
+    def __init__(self, directory: Path, name: str, host: NamespaceHost) -> None:
         self.name = name
-        self.place = place
-        self.data = folder / name
-        self._hosts = folder / "hosts"
-        self._log = folder / f"{name}.log"
+        self.host = host
+        self.data_dir = directory / name
+        self._hosts_file = directory / "hosts"
+        self._log = directory / f"{name}.log"
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        described = container()
-        env = {one["name"]: one["value"] for one in described["env"] if "value" in one}
+        spec = load_container_spec()
+        env = {var["name"]: var["value"] for var in spec["env"] if "value" in var}
         env = {key: value.replace("$(HOSTNAME)", self.name) for key, value in env.items()}
-        env |= {"HOSTNAME": self.name, "ETCD_DATA_DIR": str(self.data)}
-        env["PATH"] = f"{OURS.parent}:{os.environ['PATH']}"
-        command = [*described["command"], *described["args"]]
-        named = ["unshare", "--mount", "sh", "-c", NAMED, str(self._hosts), *command]
+        env |= {"HOSTNAME": self.name, "ETCD_DATA_DIR": str(self.data_dir)}
+        env["PATH"] = f"{KVORUM_BINARY.parent}:{os.environ['PATH']}"
+        command = [*spec["command"], *spec["args"]]
+        wrapped = [
+            "unshare",
+            "--mount",
+            "sh",
+            "-c",
+            MOUNT_HOSTS_SCRIPT,
+            str(self._hosts_file),
+            *command,
+        ]
         with self._log.open("ab") as log:
             self.process = subprocess.Popen(
-                inside(self.place.namespace, named),
+                make_netns_command(self.host.namespace, wrapped),
                 env={"KVORUM_PLAIN": os.environ.get("KVORUM_PLAIN", "")} | env,
                 stdout=log,
                 stderr=log,
                 start_new_session=True,  # what the script leaves running ends with the pod
             )
 
-    def answers(self, probe: str) -> bool:
-        path = container()[probe]["httpGet"]["path"]
+    def passes_probe(self, probe: str) -> bool:
+        path = load_container_spec()[probe]["httpGet"]["path"]
         try:
-            with urlopen(f"http://{self.place.client}:2381{path}", timeout=5) as answer:
-                return bool(answer.status == 200)
+            with urlopen(f"http://{self.host.client_ip}:2381{path}", timeout=5) as response:
+                return bool(response.status == 200)
         except HTTPError:
             return False
         except OSError:
@@ -74,58 +87,64 @@ class Pod:
             return False
 
     def wait_ready(self) -> None:
-        wait_for(lambda: self.answers("readinessProbe"), f"{self.name} to be ready", timeout=100)
+        wait_for(
+            lambda: self.passes_probe("readinessProbe"), f"{self.name} to be ready", timeout=100
+        )
 
     def kill(self) -> None:
         if self.process is not None:
             with suppress(ProcessLookupError):  # it has ended, and left nothing running
                 os.killpg(self.process.pid, signal.SIGKILL)
-            ended(self.process, 30)
+            wait_for_exit_code(self.process, 30)
 
 
 @pytest.fixture
 def pods(tmp_path: Path) -> Iterator[list[Pod]]:
-    need(not why_not(), why_not())
-    network = Network(4)
-    made = [Pod(tmp_path, f"kvorum-{n}", place) for n, place in enumerate(network.places)]
-    names = [f"{pod.place.peer} {pod.name}.kvorum\n" for pod in made]
-    (tmp_path / "hosts").write_text("".join([*names, f"{made[0].place.peer} kvorum-client\n"]))
-    yield made
-    for pod in made:
+    require_prerequisite(not get_netns_skip_reason(), get_netns_skip_reason())
+    network = NamespaceNetwork(4)
+    all_pods = [Pod(tmp_path, f"kvorum-{n}", host) for n, host in enumerate(network.hosts)]
+    host_entries = [f"{pod.host.peer_ip} {pod.name}.kvorum\n" for pod in all_pods]
+    (tmp_path / "hosts").write_text(
+        "".join([*host_entries, f"{all_pods[0].host.peer_ip} kvorum-client\n"])
+    )
+    yield all_pods
+    for pod in all_pods:
         pod.kill()
     network.close()
 
 
-def voters(db: Client) -> dict[str, int]:
+def get_voter_ids(db: Client) -> dict[str, int]:
     return {member.name: member.id for member in db.cluster.members() if not member.learner}
 
 
-def test_members_come_and_go(pods: list[Pod]) -> None:
+def test_pods_bootstrap_scale_and_recover_from_disk_loss(pods: list[Pod]) -> None:
     first, second, third, fourth = pods
     first.start()
-    wait_for(lambda: first.answers("livenessProbe"), "a member that waits for others")
-    assert not first.answers("readinessProbe")
+    wait_for(lambda: first.passes_probe("livenessProbe"), "a member that waits for others")
+    assert not first.passes_probe("readinessProbe")
     second.start()
     third.start()
     for pod in pods[:3]:
         pod.wait_ready()
-    with Client(f"http://{first.place.client}:2379", timeout=20) as db:
+    with Client(f"http://{first.host.client_ip}:2379", timeout=20) as db:
         db.put("greeting", "hello")
         fourth.start()
-        before = wait_for(lambda: len(found := voters(db)) == 4 and found, "a vote for the fourth")
+        before = wait_for(
+            lambda: len(voters := get_voter_ids(db)) == 4 and voters, "a vote for the fourth"
+        )
 
         third.kill()
-        shutil.rmtree(third.data)
+        shutil.rmtree(third.data_dir)
         third.start()
         wait_for(
-            lambda: voters(db).get(third.name, before[third.name]) != before[third.name],
+            lambda: get_voter_ids(db).get(third.name, before[third.name]) != before[third.name],
             "a vote for the third, as a new member",
         )
         third.wait_ready()
 
         db.cluster.remove_member(before[fourth.name])
         assert fourth.process is not None
-        assert ended(fourth.process, 60) == 0
-        assert set(voters(db)) == {first.name, second.name, third.name}
-    with Client(f"http://{third.place.client}:2379", timeout=20) as db:
+        assert wait_for_exit_code(fourth.process, 60) == 0
+        assert set(get_voter_ids(db)) == {first.name, second.name, third.name}
+    with Client(f"http://{third.host.client_ip}:2379", timeout=20) as db:
         assert db.get("greeting").text == "hello"

@@ -18,85 +18,100 @@ import pytest
 
 from kvorum.commands.cli import service
 from kvorum.commands.cli import unit as unit_text
-from kvorum.commands.cli.unit import UnitSettings, unit_for
-from tests.harness.member import OURS, ended
-from tests.harness.need import need
+from kvorum.commands.cli.unit import SystemdUnitSettings, render_unit
+from tests.harness.member import KVORUM_BINARY, wait_for_exit_code
+from tests.harness.need import require_prerequisite
 from tests.harness.ports import free_port
 
-MOST_EXPOSED = 20
+MAX_EXPOSURE_SCORE = 20
 """In tenths, of the 100 that `systemd-analyze security` gives a service without any limits."""
 
 
-def systemd(*words: str | Path) -> str:
-    need(which("systemd-analyze") is not None, "systemd-analyze is missing: Debian's systemd")
-    done = subprocess.run(["systemd-analyze", *words], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout + done.stderr
+def run_systemd_analyze(*args: str | Path) -> str:
+    require_prerequisite(
+        which("systemd-analyze") is not None, "systemd-analyze is missing: Debian's systemd"
+    )
+    result = subprocess.run(["systemd-analyze", *args], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout + result.stderr
 
 
 @pytest.fixture
 def unit(tmp_path: Path) -> Path:
     """As the command shows it, for a member with its settings in a file."""
-    settings = tmp_path / "my kvorum.yaml"
+    config_file = tmp_path / "my kvorum.yaml"
     client, peer = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
-    settings.write_text(
+    config_file.write_text(
         f"data-dir: {tmp_path}/data\n"
         f"listen-client-urls: {client}\nadvertise-client-urls: {client}\n"
         f"listen-peer-urls: {peer}\ninitial-advertise-peer-urls: {peer}\n"
         f"initial-cluster: default={peer}\n"
     )
-    command = [OURS, "service", "show", "--config-file", settings]
-    shown = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    path = tmp_path / service.PATH.name
-    path.write_text(shown)
+    command = [KVORUM_BINARY, "service", "show", "--config-file", config_file]
+    output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    path = tmp_path / service.UNIT_PATH.name
+    path.write_text(output)
     return path
 
 
-def test_systemd_takes_the_unit(unit: Path) -> None:
-    assert systemd("verify", unit) == ""
-    systemd("security", "--offline=true", f"--threshold={MOST_EXPOSED}", unit)
+def test_unit_passes_systemd_analyze(unit: Path) -> None:
+    assert run_systemd_analyze("verify", unit) == ""
+    run_systemd_analyze("security", "--offline=true", f"--threshold={MAX_EXPOSURE_SCORE}", unit)
 
 
-def test_a_member_does_what_the_unit_allows(unit: Path, tmp_path: Path) -> None:
+def test_member_notifies_systemd_and_obeys_syscall_filter(unit: Path, tmp_path: Path) -> None:
     """It says that it is ready, as Type=notify wants, and makes no system call that is refused."""
-    need(which("strace") is not None, "strace is missing")
+    require_prerequisite(which("strace") is not None, "strace is missing")
     (command,) = re.findall("^ExecStart=(.*)$", unit.read_text(), re.MULTILINE)
-    traced, notify = tmp_path / "calls", str(tmp_path / "notify")
+    trace_file, notify_path = tmp_path / "calls", str(tmp_path / "notify")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as daemon:
-        daemon.bind(notify)
+        daemon.bind(notify_path)
         daemon.settimeout(60)
         member = subprocess.Popen(
-            ["strace", "-f", "-qq", "-c", "-U", "name", "-o", traced, *shlex.split(command)],
-            env=os.environ | {"NOTIFY_SOCKET": notify},
+            ["strace", "-f", "-qq", "-c", "-U", "name", "-o", trace_file, *shlex.split(command)],
+            env=os.environ | {"NOTIFY_SOCKET": notify_path},
             stderr=subprocess.DEVNULL,
         )
         assert daemon.recv(100) == b"READY=1"
     (child,) = Path(f"/proc/{member.pid}/task/{member.pid}/children").read_text().split()
     os.kill(int(child), signal.SIGTERM)
-    ended(member, 60)
-    made = set(traced.read_text().split()) - {"syscall", "total"}
-    assert "fdatasync" in made or "io_submit" in made
-    assert {name for name in made if re.match("[a-z]", name)} <= allowed(unit)
+    wait_for_exit_code(member, 60)
+    syscalls = set(trace_file.read_text().split()) - {"syscall", "total"}
+    assert "fdatasync" in syscalls or "io_submit" in syscalls
+    assert {name for name in syscalls if re.match("[a-z]", name)} <= get_allowed_syscalls(unit)
 
 
-def allowed(unit: Path) -> set[str]:
+def get_allowed_syscalls(unit: Path) -> set[str]:
     """What the lines SystemCallFilter= leave."""
-    found: set[str] = set()
-    for refuses, group in re.findall("^SystemCallFilter=(~?)(.*)$", unit.read_text(), re.MULTILINE):
-        found = found - members_of(group) if refuses else found | members_of(group)
-    return found
+    allowed: set[str] = set()
+    for is_deny_list, group in re.findall(
+        "^SystemCallFilter=(~?)(.*)$", unit.read_text(), re.MULTILINE
+    ):
+        allowed = (
+            allowed - list_syscall_group(group)
+            if is_deny_list
+            else allowed | list_syscall_group(group)
+        )
+    return allowed
 
 
-def members_of(group: str) -> set[str]:
-    words = [line.strip() for line in systemd("syscall-filter", group).splitlines()[1:]]
-    return {name for word in words if word and word[0] != "#" for name in expand(word)}
+def list_syscall_group(group: str) -> set[str]:
+    entries = [
+        line.strip() for line in run_systemd_analyze("syscall-filter", group).splitlines()[1:]
+    ]
+    return {
+        name
+        for entry in entries
+        if entry and entry[0] != "#"
+        for name in expand_syscall_entry(entry)
+    }
 
 
-def expand(word: str) -> set[str]:
-    return members_of(word) if word.startswith("@") else {word}
+def expand_syscall_entry(entry: str) -> set[str]:
+    return list_syscall_group(entry) if entry.startswith("@") else {entry}
 
 
-WORDS = {
+ESCAPED_ARGS = {
     "--name=n1": "--name=n1",
     "a b": '"a b"',
     "": '""',
@@ -111,58 +126,68 @@ WORDS = {
 """Words of a command, and how systemd has to see them."""
 
 
-def test_words_of_a_command_reach_the_program_as_they_are() -> None:
-    plain = UnitSettings(
-        ["/k%$", *WORDS], places=[], required=[], owner=None, variables={}, secrets={}
+def test_exec_start_arguments_are_escaped() -> None:
+    settings = SystemdUnitSettings(
+        ["/k%$", *ESCAPED_ARGS],
+        writable_dirs=[],
+        required_paths=[],
+        owner=None,
+        variables={},
+        secrets={},
     )
-    (line,) = re.findall("^ExecStart=(.*)$", unit_for(plain, ""), re.M)
-    assert line == " ".join(['"/k%%$"', *WORDS.values()])
+    (line,) = re.findall("^ExecStart=(.*)$", render_unit(settings, ""), re.M)
+    assert line == " ".join(['"/k%%$"', *ESCAPED_ARGS.values()])
 
 
-class Installed:
+class InstalledFiles:
     """What `kvorum service install` has written."""
 
-    def __init__(self, folder: Path) -> None:
-        self.unit = folder / "kvorum.service"
-        self.secrets = folder / "kvorum.env"
+    def __init__(self, directory: Path) -> None:
+        self.unit = directory / "kvorum.service"
+        self.secrets = directory / "kvorum.env"
 
-    def lines(self, name: str) -> list[str]:
+    def get_directive_values(self, name: str) -> list[str]:
         return re.findall(f"^{name}=(.*)$", self.unit.read_text(), re.MULTILINE)
 
 
 @pytest.fixture
-def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Installed:
+def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> InstalledFiles:
     """The command writes into a folder of the test, and calls no systemd."""
-    made = Installed(tmp_path)
-    monkeypatch.setattr(service, "PATH", made.unit)
-    silent = SimpleNamespace(
+    files = InstalledFiles(tmp_path)
+    monkeypatch.setattr(service, "UNIT_PATH", files.unit)
+    fake_subprocess = SimpleNamespace(
         run=lambda *_, **__: None, CalledProcessError=subprocess.CalledProcessError
     )
-    monkeypatch.setattr(service, "subprocess", silent)
-    monkeypatch.setattr(service, "closed_to", lambda *_: None)  # pytest's own folders are
+    monkeypatch.setattr(service, "subprocess", fake_subprocess)
+    monkeypatch.setattr(
+        service, "find_unreadable_path", lambda *_: None
+    )  # pytest's own folders are
     for name in list(os.environ):
-        if name.startswith(service.READ_BY_KVORUM):
+        if name.startswith(service.ENV_PREFIXES):
             monkeypatch.delenv(name)
-    return made
+    return files
 
 
-def test_the_service_runs_the_member_of_this_terminal(
-    installed: Installed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_install_uses_member_from_current_environment(
+    installed: InstalledFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    home = tmp_path / "my %home"
-    (home / "data").mkdir(parents=True)
-    (home / "kvorum.yaml").touch()
+    member_dir = tmp_path / "my %home"
+    (member_dir / "data").mkdir(parents=True)
+    (member_dir / "kvorum.yaml").touch()
     secret = """a'b"c$d`e\\f %n"""
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", secret)
-    monkeypatch.setenv("KVORUM_DIR", str(home))
-    for words in ([], ["up"], ["up", "--data-dir", str(home), "--join", "kv1.secret"]):
-        assert service.main(["install", *words]) == 0
-        escaped = str(home).replace("%", "%%")
-        assert installed.lines("Environment") == [f'"KVORUM_DIR={escaped}"']
-        assert installed.lines("ReadWritePaths") == [f'"{escaped}"']
-        assert installed.lines("ExecStart")[0].endswith(" up")
+    monkeypatch.setenv("KVORUM_DIR", str(member_dir))
+    for args in ([], ["up"], ["up", "--data-dir", str(member_dir), "--join", "kv1.secret"]):
+        assert service.main(["install", *args]) == 0
+        escaped = str(member_dir).replace("%", "%%")
+        assert installed.get_directive_values("Environment") == [f'"KVORUM_DIR={escaped}"']
+        assert installed.get_directive_values("ReadWritePaths") == [f'"{escaped}"']
+        assert installed.get_directive_values("ExecStart")[0].endswith(" up")
         # Without its files, `up` would found another cluster.
-        assert installed.lines("AssertPathExists") == [f"{escaped}/kvorum.yaml", f"{escaped}/data"]
+        assert installed.get_directive_values("AssertPathExists") == [
+            f"{escaped}/kvorum.yaml",
+            f"{escaped}/data",
+        ]
         assert "secret" not in installed.unit.read_text()
     assert installed.secrets.stat().st_mode & 0o777 == 0o600
     # In such files, systemd reads quotes as a shell does.
@@ -170,88 +195,95 @@ def test_the_service_runs_the_member_of_this_terminal(
     assert subprocess.check_output(["sh", "-c", script], env={}, text=True) == secret
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
     assert service.main(["install"]) == 0
-    assert installed.lines("EnvironmentFile") == []
+    assert installed.get_directive_values("EnvironmentFile") == []
     assert not installed.secrets.exists()
 
 
-def test_relative_paths_and_variables_mean_the_same_in_the_service(
-    installed: Installed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_install_preserves_relative_paths_and_variables(
+    installed: InstalledFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("ETCD_DATA_DIR", "member-1")
     assert service.main(["install", "--name=n1"]) == 0
-    assert installed.lines("WorkingDirectory") == [f"-{tmp_path}"]
-    assert installed.lines("ReadWritePaths") == [str(tmp_path)]  # the member makes its folder there
-    assert installed.lines("AssertPathExists") == []
+    assert installed.get_directive_values("WorkingDirectory") == [f"-{tmp_path}"]
+    assert installed.get_directive_values("ReadWritePaths") == [
+        str(tmp_path)
+    ]  # the member makes its folder there
+    assert installed.get_directive_values("AssertPathExists") == []
     assert installed.secrets.read_text() == 'ETCD_DATA_DIR="member-1"\n'
     (tmp_path / "member-1" / "member" / "wal").mkdir(parents=True)
     assert service.main(["install", "--name=n1"]) == 0
-    own = f"{tmp_path}/member-1"
-    assert installed.lines("ReadWritePaths") == [own]
-    assert installed.lines("AssertPathExists") == [f"{own}/member", f"{own}/member/wal"]
+    data_dir = f"{tmp_path}/member-1"
+    assert installed.get_directive_values("ReadWritePaths") == [data_dir]
+    assert installed.get_directive_values("AssertPathExists") == [
+        f"{data_dir}/member",
+        f"{data_dir}/member/wal",
+    ]
 
 
-def test_files_of_the_settings_must_be_readable(
-    installed: Installed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_install_checks_that_configured_files_are_readable(
+    installed: InstalledFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Except for those below /var/lib/kvorum, which belong to the service's user."""
     shared = tmp_path / "shared"
     shared.mkdir()
     for key in (tmp_path / "a.key", shared / "b.key"):
         key.touch()
-    monkeypatch.setattr(unit_text, "SHARED", str(shared))
-    asked: list[Path] = []
-    monkeypatch.setattr(service, "closed_to", lambda paths, _: asked.extend(paths))
+    monkeypatch.setattr(unit_text, "SYSTEM_DIR", str(shared))
+    checked_paths: list[Path] = []
+    monkeypatch.setattr(
+        service, "find_unreadable_path", lambda paths, _: checked_paths.extend(paths)
+    )
     flags = [f"--key-file={tmp_path}/a.key", f"--peer-key-file={shared}/b.key"]
     flags += [f"--cert-file={tmp_path}/a.key", f"--peer-cert-file={shared}/b.key"]
     assert service.main(["install", f"--data-dir={shared}/data", *flags]) == 0
-    assert installed.lines("DynamicUser") == ["yes"]
-    assert tmp_path / "a.key" in asked
-    assert shared / "b.key" not in asked
+    assert installed.get_directive_values("DynamicUser") == ["yes"]
+    assert tmp_path / "a.key" in checked_paths
+    assert shared / "b.key" not in checked_paths
 
 
-def test_no_cluster_is_founded_into_the_journal(tmp_path: Path) -> None:
+def test_up_does_not_bootstrap_when_logging_to_journal(tmp_path: Path) -> None:
     """Its first lines hold root's password."""
     journal = tmp_path / "journal"
     with journal.open("wb") as output:
-        found = os.fstat(output.fileno())
-        done = subprocess.run(
-            [OURS, "up", "--data-dir", tmp_path / "member"],
-            env=os.environ | {"JOURNAL_STREAM": f"{found.st_dev}:{found.st_ino}"},
+        stat = os.fstat(output.fileno())
+        result = subprocess.run(
+            [KVORUM_BINARY, "up", "--data-dir", tmp_path / "member"],
+            env=os.environ | {"JOURNAL_STREAM": f"{stat.st_dev}:{stat.st_ino}"},
             stdout=output,
             stderr=subprocess.PIPE,
             check=False,
         )
-    assert done.returncode == 1
-    assert b"Run `kvorum up` in a terminal first" in done.stderr
+    assert result.returncode == 1
+    assert b"Run `kvorum up` in a terminal first" in result.stderr
     assert journal.read_bytes() == b""
     assert not (tmp_path / "member").exists()
 
 
-def test_settings_that_no_member_starts_with_are_refused(
-    installed: Installed, capsys: pytest.CaptureFixture[str]
+def test_install_rejects_invalid_flags(
+    installed: InstalledFiles, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert service.main(["install", "--no-such-flag"]) == 1
     assert "no-such-flag" in capsys.readouterr().err
     assert not installed.unit.exists()
 
 
-def test_a_member_is_begun_by_hand(tmp_path: Path) -> None:
+def test_install_requires_existing_member(tmp_path: Path) -> None:
     """Otherwise the service would begin another cluster, beside that of the user who said `up`."""
-    command = [OURS, "service", "install"]
-    done = subprocess.run(
+    command = [KVORUM_BINARY, "service", "install"]
+    result = subprocess.run(
         command, env=os.environ | {"KVORUM_DIR": str(tmp_path)}, capture_output=True, check=False
     )
-    assert (done.returncode, done.stdout) == (1, b"")
-    assert f"There is no member in {tmp_path}.".encode() in done.stderr
+    assert (result.returncode, result.stdout) == (1, b"")
+    assert f"There is no member in {tmp_path}.".encode() in result.stderr
 
 
-def test_a_place_that_the_service_cannot_read_is_named() -> None:
-    with TemporaryDirectory() as folder:  # pytest's own are closed to others
-        os.chmod(folder, 0o755)
-        program = Path(folder, "bin", "kvorum")
-        program.parent.mkdir(mode=0o755)
-        program.touch(0o644)
-        assert service.closed_to_others([program]) is None
-        program.parent.chmod(0o700)
-        assert service.closed_to_others([program]) == program.parent
+def test_unreadable_parent_directory_is_reported() -> None:
+    with TemporaryDirectory() as directory:  # pytest's own are closed to others
+        os.chmod(directory, 0o755)
+        executable = Path(directory, "bin", "kvorum")
+        executable.parent.mkdir(mode=0o755)
+        executable.touch(0o644)
+        assert service.find_not_world_readable([executable]) is None
+        executable.parent.chmod(0o700)
+        assert service.find_not_world_readable([executable]) == executable.parent

@@ -16,13 +16,13 @@ from typing import Final
 import pytest
 
 from kvorum.client import Client
-from tests.harness.member import OURS, ended
-from tests.harness.need import allow, need
+from tests.harness.member import KVORUM_BINARY, wait_for_exit_code
+from tests.harness.need import require_prerequisite, skip_unless
 from tests.harness.ports import free_port
 from tests.harness.project import ROOT
 from tests.harness.wait import wait_for
 
-BOOT: Final = """
+BOOT_SCRIPT: Final = """
 set -eu
 root=$1
 mount -t tmpfs -o mode=755 tmpfs "$root"
@@ -42,41 +42,45 @@ exec systemd-nspawn --directory="$root" --boot --register=no --keep-unit --conso
 """
 
 
-class Machine:
+class SystemdContainer:
     """One whose systemd starts the member, and nothing else that it need not."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.url = f"http://127.0.0.1:{free_port()}"
         peer = f"http://127.0.0.1:{free_port()}"
-        unit = folder / "kvorum.service"
-        command = [OURS, "service", "show", "--data-dir=/var/lib/kvorum/data"]
+        unit = directory / "kvorum.service"
+        command = [KVORUM_BINARY, "service", "show", "--data-dir=/var/lib/kvorum/data"]
         command += [f"--listen-client-urls={self.url}", f"--advertise-client-urls={self.url}"]
         command += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"]
         command += [f"--initial-cluster=default={peer}"]
         # The unit would also need a file with the variables of this terminal.
-        clean = {"PATH": os.environ["PATH"]}
-        unit.write_bytes(subprocess.run(command, env=clean, capture_output=True, check=True).stdout)
+        clean_env = {"PATH": os.environ["PATH"]}
+        unit.write_bytes(
+            subprocess.run(command, env=clean_env, capture_output=True, check=True).stdout
+        )
         readable = f"{sys.base_prefix} {ROOT}"
-        root = folder / "root"
+        root = directory / "root"
         root.mkdir()
-        self._log = folder / "log"
+        self._log = directory / "log"
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
-                ["unshare", "--mount", "sh", "-c", BOOT, "sh", root],
+                ["unshare", "--mount", "sh", "-c", BOOT_SCRIPT, "sh", root],
                 env=os.environ | {"UNIT": str(unit), "READABLE": readable},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
             )
         try:
-            self._systemd = wait_for(self._first, "systemd")
+            self._systemd_pid = wait_for(self._find_systemd_pid, "systemd")
         except BaseException:
             self._process.kill()
             raise
 
-    def _first(self) -> int | None:
+    def _find_systemd_pid(self) -> int | None:
         """Process 1 of the container, as it is known outside."""
-        allow(self._process.poll() is None, f"no container starts: {self._log.read_text()[-300:]}")
+        skip_unless(
+            self._process.poll() is None, f"no container starts: {self._log.read_text()[-300:]}"
+        )
         children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text()
         for child in map(int, children.split()):
             with suppress(FileNotFoundError, ProcessLookupError):  # a helper that has just ended
@@ -84,43 +88,53 @@ class Machine:
                     return child
         return None
 
-    def show(self, what: str) -> str:
+    def get_service_property(self, name: str) -> str:
         """A property of the service, as systemctl has it."""
-        return self._inside("systemctl", "show", "--value", f"--property={what}", "kvorum").strip()
+        return self._run_command(
+            "systemctl", "show", "--value", f"--property={name}", "kvorum"
+        ).strip()
 
     def kill_member(self) -> None:
-        self._inside("kill", "-KILL", self.show("MainPID"))
+        self._run_command("kill", "-KILL", self.get_service_property("MainPID"))
 
-    def _inside(self, program: str, *words: str) -> str:
-        enter = ["nsenter", f"--target={self._systemd}", "--mount", "--pid", "--root", "--wd"]
-        command = [*enter, f"/usr/bin/{program}", *words]
+    def _run_command(self, executable: str, *args: str) -> str:
+        nsenter = ["nsenter", f"--target={self._systemd_pid}", "--mount", "--pid", "--root", "--wd"]
+        command = [*nsenter, f"/usr/bin/{executable}", *args]
         return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
     def close(self) -> None:
-        os.kill(self._systemd, signal.SIGKILL)
-        ended(self._process, 60)
-        for group in Path("/sys/fs/cgroup").glob("**/payload"):  # systemd-nspawn leaves them
-            for folder in (*sorted(group.glob("**/"), reverse=True), group.with_name("supervisor")):
+        os.kill(self._systemd_pid, signal.SIGKILL)
+        wait_for_exit_code(self._process, 60)
+        for cgroup in Path("/sys/fs/cgroup").glob("**/payload"):  # systemd-nspawn leaves them
+            for directory in (
+                *sorted(cgroup.glob("**/"), reverse=True),
+                cgroup.with_name("supervisor"),
+            ):
                 with suppress(OSError):
-                    folder.rmdir()
+                    directory.rmdir()
 
 
 @pytest.fixture
-def machine(tmp_path: Path) -> Iterator[Machine]:
-    need(which("systemd-nspawn") is not None, "no systemd-nspawn: Debian's systemd-container")
-    allow(os.geteuid() == 0, "containers want root")
-    made = Machine(tmp_path)
-    yield made
-    made.close()
+def container(tmp_path: Path) -> Iterator[SystemdContainer]:
+    require_prerequisite(
+        which("systemd-nspawn") is not None, "no systemd-nspawn: Debian's systemd-container"
+    )
+    skip_unless(os.geteuid() == 0, "containers want root")
+    booted = SystemdContainer(tmp_path)
+    yield booted
+    booted.close()
 
 
-def test_systemd_runs_a_member_within_its_limits(machine: Machine) -> None:
+def test_systemd_starts_and_restarts_sandboxed_member(container: SystemdContainer) -> None:
     ready = "a service that says it is ready"
-    wait_for(lambda: machine.show("ActiveState") == "active", ready, timeout=180)
-    with Client(machine.url) as db:
+    wait_for(lambda: container.get_service_property("ActiveState") == "active", ready, timeout=180)
+    with Client(container.url) as db:
         db.put("greeting", "hello")
-    machine.kill_member()
-    wait_for(lambda: machine.show("NRestarts") == "1", "another start")
-    wait_for(lambda: machine.show("ActiveState") == "active", "a service that is ready again")
-    with Client(machine.url) as db:
+    container.kill_member()
+    wait_for(lambda: container.get_service_property("NRestarts") == "1", "another start")
+    wait_for(
+        lambda: container.get_service_property("ActiveState") == "active",
+        "a service that is ready again",
+    )
+    with Client(container.url) as db:
         assert db.get("greeting").text == "hello"

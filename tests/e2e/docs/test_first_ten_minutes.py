@@ -7,11 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.harness.doc_examples import Reader, own_server
+from tests.harness.doc_examples import DocExampleRunner, make_free_port_env
 from tests.harness.project import ROOT
 
 
-def test_the_first_ten_minutes(tmp_path: Path) -> None:
+def test_tutorial_works_in_clean_environment(tmp_path: Path) -> None:
     wheels = tmp_path / "wheels"  # in the place of PyPI, for Kvorum alone
     build = f"from setuptools.build_meta import build_sdist; build_sdist({str(wheels)!r})"
     for project in (ROOT, ROOT / "server"):
@@ -22,17 +22,17 @@ def test_the_first_ten_minutes(tmp_path: Path) -> None:
         env=os.environ | {"KVORUM_COMPILE": "0"},
         check=True,
     )
-    folder = tmp_path / "empty"
-    folder.mkdir()
-    places = (folder / ".venv/bin", Path(sys.base_prefix, "bin"), os.defpath)
+    directory = tmp_path / "empty"
+    directory.mkdir()
+    search_path = (directory / ".venv/bin", Path(sys.base_prefix, "bin"), os.defpath)
     environment = {
-        "PATH": os.pathsep.join(map(str, places)),
+        "PATH": os.pathsep.join(map(str, search_path)),
         "HOME": str(tmp_path),
         "PIP_FIND_LINKS": str(wheels),
         "PYTHONUNBUFFERED": "1",
     }
-    reader = Reader(folder, environment | own_server(), installs=True)
+    runner = DocExampleRunner(directory, environment | make_free_port_env(), run_installs=True)
     try:
-        reader.follow(ROOT / "docs/tutorial.md")
+        runner.run_page(ROOT / "docs/tutorial.md")
     finally:
-        reader.close()
+        runner.close()

@@ -16,92 +16,96 @@ from urllib.request import urlopen
 
 import pytest
 
-from tests.harness.binaries import Binaries
-from tests.harness.member import ended
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.member import wait_for_exit_code
 from tests.harness.project import ROOT
-from tests.harness.rpc import PUT, Client
+from tests.harness.rpc import PUT, GrpcClient
 from tests.harness.wait import wait_for
 
-PAGE: Final = ROOT / "docs/operating.md"
-ADDRESS: Final = "10.0.0."
-FOLDER: Final = "/var/lib/"
-IDENTITY: Final = re.compile(r"\b[0-9a-f]{16}\b")
-NOT_YET: Final = ("unhealthy cluster", "in sync with leader", "not enough started members")
+GUIDE_PATH: Final = ROOT / "docs/operating.md"
+ADDRESS_PREFIX: Final = "10.0.0."
+PATH_PREFIX: Final = "/var/lib/"
+MEMBER_ID_PATTERN: Final = re.compile(r"\b[0-9a-f]{16}\b")
+TRANSIENT_ERRORS: Final = ("unhealthy cluster", "in sync with leader", "not enough started members")
 """Refusals that the page tells to wait out, or that members give in their first seconds."""
-TOO_EARLY_SECONDS: Final = 30.0
-QUOTA: Final = 1_000_000
+RETRY_TIMEOUT_SECONDS: Final = 30.0
+QUOTA_BYTES: Final = 1_000_000
 
 
-def commands(section: str) -> list[list[str]]:
+def read_command_blocks(section: str) -> list[list[str]]:
     """The blocks of a section, each a list of commands."""
-    text = PAGE.read_text().partition(f"\n## {section}\n")[2].partition("\n## ")[0]
+    text = GUIDE_PATH.read_text().partition(f"\n## {section}\n")[2].partition("\n## ")[0]
     blocks = re.findall(r"(?:^    .*\n)+", text, re.MULTILINE)
     assert blocks, section
     return [[line.strip() for line in block.replace("\\\n", " ").splitlines()] for block in blocks]
 
 
-class Machines:
+class LoopbackHosts:
     """Each machine of the page is an address of the loopback network, and a folder."""
 
-    def __init__(self, folder: Path, kvorum: Path, reference: Binaries) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, kvorum: Path, reference: EtcdBinaries) -> None:
+        self.directory = directory
         self.running: dict[int, subprocess.Popen[bytes]] = {}
         self._network = f"127.{20 + os.getpid() % 200}.{os.getpid() // 200 % 250}."
         tools = (reference.etcdctl.parent, reference.etcdutl.parent, kvorum.parent)
         self._env = os.environ | {"PATH": os.pathsep.join([*map(str, tools), os.environ["PATH"]])}
         self._exports = ""
 
-    def address(self, number: int) -> str:
+    def get_endpoint(self, number: int) -> str:
         return f"{self._network}{number}:2379"
 
-    def here(self, command: str, number: int = 1) -> str:
+    def localize_command(self, command: str, number: int = 1) -> str:
         """A command of the page with this machine's addresses and folders."""
-        home = self.folder / f"n{number}"
-        home.mkdir(exist_ok=True)
-        return command.replace(ADDRESS, self._network).replace(FOLDER, f"{home}/")
+        host_dir = self.directory / f"n{number}"
+        host_dir.mkdir(exist_ok=True)
+        return command.replace(ADDRESS_PREFIX, self._network).replace(PATH_PREFIX, f"{host_dir}/")
 
-    def own(self, command: str, number: int) -> str:
+    def adapt_for_host(self, command: str, number: int) -> str:
         """What the page has for n1, as it is on another machine: with its own name and address."""
-        words = shlex.split(command)
-        for at, word in enumerate(words):
-            if words[at - 1] != "--initial-cluster":
-                words[at] = re.sub(r"^n1$", f"n{number}", word).replace(
-                    f"{ADDRESS}1:", f"{ADDRESS}{number}:"
+        args = shlex.split(command)
+        for index, arg in enumerate(args):
+            if args[index - 1] != "--initial-cluster":
+                args[index] = re.sub(r"^n1$", f"n{number}", arg).replace(
+                    f"{ADDRESS_PREFIX}1:", f"{ADDRESS_PREFIX}{number}:"
                 )
-        return shlex.join(words)
+        return shlex.join(args)
 
     def run(self, command: str) -> str:
         """What a command prints. Exports hold for those that follow. It is tried again while the
         members say that it is too early."""
         if command.startswith("export "):
-            self._exports += f"{self.here(command)}\n"
+            self._exports += f"{self.localize_command(command)}\n"
             return ""
-        done: subprocess.CompletedProcess[str] | None = None
+        result: subprocess.CompletedProcess[str] | None = None
 
-        def worked() -> bool:
-            nonlocal done
-            done = subprocess.run(
-                ["bash", "-ec", self._exports + self.here(command)],
-                cwd=self.folder,
+        def try_command() -> bool:
+            nonlocal result
+            result = subprocess.run(
+                ["bash", "-ec", self._exports + self.localize_command(command)],
+                cwd=self.directory,
                 env=self._env,
                 capture_output=True,
                 text=True,
                 check=False,
             )
-            if done.returncode and not any(text in done.stderr for text in NOT_YET):
-                raise AssertionError(f"{command}\n{done.stdout}{done.stderr}")
-            return done.returncode == 0
+            if result.returncode and not any(text in result.stderr for text in TRANSIENT_ERRORS):
+                raise AssertionError(f"{command}\n{result.stdout}{result.stderr}")
+            return result.returncode == 0
 
-        wait_for(worked, command, timeout=TOO_EARLY_SECONDS)
-        assert done is not None
-        return done.stdout
+        wait_for(try_command, command, timeout=RETRY_TIMEOUT_SECONDS)
+        assert result is not None
+        return result.stdout
 
-    def start(self, command: str, number: int, settings: str = "") -> None:
-        """Start a member; ``settings`` are variables, as ``member add`` prints them."""
-        with (self.folder / f"n{number}.log").open("ab") as log:
+    def start(self, command: str, number: int, variables: str = "") -> None:
+        """Start a member; ``variables`` are variables, as ``member add`` prints them."""
+        with (self.directory / f"n{number}.log").open("ab") as log:
             self.running[number] = subprocess.Popen(
-                ["bash", "-c", f"set -a\n{settings}\nexec {self.here(command, number)}"],
-                cwd=self.folder,
+                [
+                    "bash",
+                    "-c",
+                    f"set -a\n{variables}\nexec {self.localize_command(command, number)}",
+                ],
+                cwd=self.directory,
                 env=self._env,
                 stdout=log,
                 stderr=log,
@@ -110,100 +114,108 @@ class Machines:
     def wait_ready(self, *numbers: int) -> None:
         """As a load balancer does, by the page."""
 
-        def ready(number: int) -> bool:
+        def is_ready(number: int) -> bool:
             try:
-                with urlopen(f"http://{self.address(number)}/readyz", timeout=5) as answer:
-                    return bool(answer.status == 200)
+                with urlopen(f"http://{self.get_endpoint(number)}/readyz", timeout=5) as response:
+                    return bool(response.status == 200)
             except OSError:
                 return False
 
         for number in numbers:
-            wait_for(lambda number=number: ready(number), f"n{number} to be ready")  # type: ignore[misc]
+            wait_for(lambda number=number: is_ready(number), f"n{number} to be ready")  # type: ignore[misc]
 
-    def lose(self, *numbers: int) -> None:
+    def kill(self, *numbers: int) -> None:
         for number in numbers:
             process = self.running.pop(number)
             process.kill()
-            ended(process, 10)
+            wait_for_exit_code(process, 10)
 
 
 @pytest.fixture
-def machines(tmp_path: Path, kvorum: Path, reference: Binaries) -> Iterator[Machines]:
-    made = Machines(tmp_path, kvorum, reference)
-    yield made
-    made.lose(*made.running)
+def hosts(tmp_path: Path, kvorum: Path, etcd35: EtcdBinaries) -> Iterator[LoopbackHosts]:
+    loopback_hosts = LoopbackHosts(tmp_path, kvorum, etcd35)
+    yield loopback_hosts
+    loopback_hosts.kill(*loopback_hosts.running)
 
 
-def test_the_commands_of_the_page(machines: Machines) -> None:
-    (begin,), status = commands("Create a cluster manually")
+def test_operating_guide_commands_work(hosts: LoopbackHosts) -> None:
+    (start_command,), status = read_command_blocks("Create a cluster manually")
     for number in (1, 2, 3):
-        machines.start(machines.own(begin, number), number)
-    machines.wait_ready(1, 2, 3)
+        hosts.start(hosts.adapt_for_host(start_command, number), number)
+    hosts.wait_ready(1, 2, 3)
     for command in status:
-        machines.run(command)
-    machines.run("etcdctl put k v")
-    (traffic,), (space,) = commands("Traffic and database growth")
-    assert json.loads(machines.run(traffic))["lines"]
+        hosts.run(command)
+    hosts.run("etcdctl put k v")
+    (traffic,), (space,) = read_command_blocks("Traffic and database growth")
+    assert json.loads(hosts.run(traffic))["lines"]
     # This is counted in the database, and the last commit may be older than the key.
-    wait_for(lambda: json.loads(machines.run(space)).get("prefixes"), "the key in the database")
-    add_learner(machines, begin)
-    replace_it(machines, begin)
-    restore_a_backup(machines, begin)
-    free_space(machines)
+    wait_for(lambda: json.loads(hosts.run(space)).get("prefixes"), "the key in the database")
+    add_learner(hosts, start_command)
+    replace_member(hosts, start_command)
+    restore_backup(hosts, start_command)
+    recover_from_full_quota(hosts)
 
 
-def identity_in(text: str) -> str:
+def parse_member_id(text: str) -> str:
     """Return the ID in a line of ``member add`` or ``member list``. It has no leading zeros."""
-    found = re.match(r"(?:Member +)?([0-9a-f]+)[, ]", text)
-    assert found, text
-    return found[1]
+    match = re.match(r"(?:Member +)?([0-9a-f]+)[, ]", text)
+    assert match, text
+    return match[1]
 
 
-def join(machines: Machines, begin: str, added: str) -> None:
+def start_added_member(hosts: LoopbackHosts, start_command: str, add_output: str) -> None:
     """Start n4 as the page says: with what ``member add`` has printed."""
-    settings = "\n".join(line for line in added.splitlines() if line.startswith("ETCD_"))
-    assert 'ETCD_NAME="n4"' in settings
-    machines.start(re.sub(r"--(name|initial-\S*) \S+", "", machines.own(begin, 4)), 4, settings)
+    variables = "\n".join(line for line in add_output.splitlines() if line.startswith("ETCD_"))
+    assert 'ETCD_NAME="n4"' in variables
+    hosts.start(
+        re.sub(r"--(name|initial-\S*) \S+", "", hosts.adapt_for_host(start_command, 4)),
+        4,
+        variables,
+    )
 
 
-def add_learner(machines: Machines, begin: str) -> None:
-    ((add, promote),) = commands("Add a member as a learner first")
-    added = machines.run(add)
-    join(machines, begin, added)
-    machines.run(IDENTITY.sub(identity_in(added), promote))
+def add_learner(hosts: LoopbackHosts, start_command: str) -> None:
+    ((add, promote),) = read_command_blocks("Add a member as a learner first")
+    add_output = hosts.run(add)
+    start_added_member(hosts, start_command, add_output)
+    hosts.run(MEMBER_ID_PATTERN.sub(parse_member_id(add_output), promote))
 
 
-def replace_it(machines: Machines, begin: str) -> None:
+def replace_member(hosts: LoopbackHosts, start_command: str) -> None:
     """n4 is lost with its data, and comes again as another member."""
-    ((listing, remove, add),) = commands("Replace a member")
-    machines.lose(4)
-    (lost,) = (line for line in machines.run(listing).splitlines() if " n4," in line)
-    machines.run(IDENTITY.sub(identity_in(lost), remove))
-    shutil.rmtree(machines.folder / "n4")
-    join(machines, begin, machines.run(add))
-    wait_for(lambda: " n4," in machines.run(listing), "n4 to be known")
+    ((list_members, remove, add),) = read_command_blocks("Replace a member")
+    hosts.kill(4)
+    (lost,) = (line for line in hosts.run(list_members).splitlines() if " n4," in line)
+    hosts.run(MEMBER_ID_PATTERN.sub(parse_member_id(lost), remove))
+    shutil.rmtree(hosts.directory / "n4")
+    start_added_member(hosts, start_command, hosts.run(add))
+    wait_for(lambda: " n4," in hosts.run(list_members), "n4 to be known")
 
 
-def restore_a_backup(machines: Machines, begin: str) -> None:
+def restore_backup(hosts: LoopbackHosts, start_command: str) -> None:
     """Into a new cluster, with a small quota."""
-    save, (restore,) = commands("Back up and restore")
+    save, (restore,) = read_command_blocks("Back up and restore")
     for command in save:
-        machines.run(command)
-    machines.lose(*machines.running)
-    begin = begin.replace(f"{FOLDER}kvorum", f"{FOLDER}kvorum-new")
+        hosts.run(command)
+    hosts.kill(*hosts.running)
+    start_command = start_command.replace(f"{PATH_PREFIX}kvorum", f"{PATH_PREFIX}kvorum-new")
     for number in (1, 2, 3):
-        machines.run(machines.own(restore, number).replace(FOLDER, f"{machines.folder}/n{number}/"))
-        own = machines.own(begin, number)
-        machines.start(f"{own} --quota-backend-bytes {QUOTA}", number)
-    machines.wait_ready(1, 2, 3)
-    assert machines.run("etcdctl get k --print-value-only") == "v\n"
+        hosts.run(
+            hosts.adapt_for_host(restore, number).replace(
+                PATH_PREFIX, f"{hosts.directory}/n{number}/"
+            )
+        )
+        host_command = hosts.adapt_for_host(start_command, number)
+        hosts.start(f"{host_command} --quota-backend-bytes {QUOTA_BYTES}", number)
+    hosts.wait_ready(1, 2, 3)
+    assert hosts.run("etcdctl get k --print-value-only") == "v\n"
 
 
-def free_space(machines: Machines) -> None:
-    ((*block,),) = commands("When the database reaches its quota")
-    with Client(machines.address(1)) as client:
-        put = PUT.request(key=b"large", value=bytes(QUOTA // 10)).SerializeToString()
-        wait_for(lambda: "space exceeded" in client.raw(PUT.path, put).details, "a full quota")
-    assert "alarm:NOSPACE" in machines.run("\n".join(block))
-    assert machines.run("etcdctl alarm list") == ""
-    machines.run("etcdctl put k w")
+def recover_from_full_quota(hosts: LoopbackHosts) -> None:
+    ((*block,),) = read_command_blocks("When the database reaches its quota")
+    with GrpcClient(hosts.get_endpoint(1)) as client:
+        put = PUT.request(key=b"large", value=bytes(QUOTA_BYTES // 10)).SerializeToString()
+        wait_for(lambda: "space exceeded" in client.call_raw(PUT.path, put).details, "a full quota")
+    assert "alarm:NOSPACE" in hosts.run("\n".join(block))
+    assert hosts.run("etcdctl alarm list") == ""
+    hosts.run("etcdctl put k w")

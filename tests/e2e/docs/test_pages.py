@@ -9,11 +9,16 @@ from typing import Final
 import pytest
 
 from kvorum.testing import Factory
-from tests.harness.doc_examples import EXAMPLE, Reader, examples, own_server
-from tests.harness.project import ROOT, Project, outcome
+from tests.harness.doc_examples import (
+    EXAMPLE_PATTERN,
+    DocExampleRunner,
+    extract_doc_examples,
+    make_free_port_env,
+)
+from tests.harness.project import ROOT, TempUserProject, parse_pytest_summary
 
-PAGES: Final = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
-TOLD_ELSEWHERE: Final = {
+DOC_PAGES: Final = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
+TESTED_ELSEWHERE: Final = {
     "backups.md": "tests/integration/sidecar/backup and tests/e2e/backup have archives for it",
     "README.md": "the commands of `make run` and of a build",
     "kvorumctl.md": "tests/integration/commands/tools/ctl has editors and terminals for it",
@@ -21,50 +26,54 @@ TOLD_ELSEWHERE: Final = {
 }
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_all_code_is_in_blocks_that_are_tried(page: Path) -> None:
-    prose = EXAMPLE.sub("", page.read_text())
+@pytest.mark.parametrize("page", DOC_PAGES, ids=lambda page: page.name)
+def test_all_code_is_in_tested_blocks(page: Path) -> None:
+    prose = EXAMPLE_PATTERN.sub("", page.read_text())
     assert "```" not in prose
-    assert "\n\n    " not in prose or page.name in TOLD_ELSEWHERE
+    assert "\n\n    " not in prose or page.name in TESTED_ELSEWHERE
 
 
-def test_the_navigation_has_each_page() -> None:
+def test_navigation_lists_every_page() -> None:
     """The generator passes over a page without an entry."""
     entries = re.findall(r"^ +- (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE)
-    pages = {str(page.relative_to(ROOT / "docs")) for page in PAGES[1:]}
+    pages = {str(page.relative_to(ROOT / "docs")) for page in DOC_PAGES[1:]}
     assert pages <= set(entries)
 
 
-def test_each_program_is_shown() -> None:
-    pages = "".join(page.read_text() for page in PAGES)
-    programs = [f"examples/{path.name}" for path in ROOT.glob("examples/*.py")]
-    assert [name for name in programs if f'--8<-- "{name}"' not in pages] == []
+def test_docs_include_every_example_script() -> None:
+    pages = "".join(page.read_text() for page in DOC_PAGES)
+    scripts = [f"examples/{path.name}" for path in ROOT.glob("examples/*.py")]
+    assert [name for name in scripts if f'--8<-- "{name}"' not in pages] == []
 
 
 # `make torch` follows the page for PyTorch.
-FOLLOWED: Final = [page for page in PAGES if examples(page) and page.name != "pytorch.md"]
+RUNNABLE_PAGES: Final = [
+    page for page in DOC_PAGES if extract_doc_examples(page) and page.name != "pytorch.md"
+]
 
 
-@pytest.mark.parametrize("page", FOLLOWED, ids=lambda page: page.name)
-def test_examples(
+@pytest.mark.parametrize("page", RUNNABLE_PAGES, ids=lambda page: page.name)
+def test_examples_behave_as_documented(
     page: Path, kvorum_factory: Factory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In an empty folder, with an empty store where clients look for one."""
-    project = Project(tmp_path)
+    project = TempUserProject(tmp_path)
     with kvorum_factory.member() as member:
-        settings = {"ETCDCTL_ENDPOINTS": member.endpoint}
-        if any(example.text == "kvorum\n" for example in examples(page)):
-            settings = own_server()
-        monkeypatch.chdir(project.folder)
-        for name, value in settings.items():
+        env = {"ETCDCTL_ENDPOINTS": member.endpoint}
+        if any(example.text == "kvorum\n" for example in extract_doc_examples(page)):
+            env = make_free_port_env()
+        monkeypatch.chdir(project.directory)
+        for name, value in env.items():
             monkeypatch.setenv(name, value)
-        connect = f'connect-to = "localhost:2379:{settings["ETCDCTL_ENDPOINTS"]}"\n'
+        connect = f'connect-to = "localhost:2379:{env["ETCDCTL_ENDPOINTS"]}"\n'
         (tmp_path / ".curlrc").write_text(connect)
-        settings |= {"CURL_HOME": str(tmp_path), "PYTHONUNBUFFERED": "1"}
-        reader = Reader(project.folder, project.environment | settings)
+        env |= {"CURL_HOME": str(tmp_path), "PYTHONUNBUFFERED": "1"}
+        runner = DocExampleRunner(project.directory, project.environment | env)
         try:
-            reader.follow(page)
+            runner.run_page(page)
         finally:
-            reader.close()
-    if reader.tests:
-        assert outcome(said := project.test()) == f"{reader.tests} passed", said
+            runner.close()
+    if runner.test_count:
+        assert (
+            parse_pytest_summary(output := project.run_pytest()) == f"{runner.test_count} passed"
+        ), output

@@ -12,46 +12,48 @@ from typing import Any, Final
 
 from tests.harness.project import ROOT
 
-TOOL: Final = ROOT / "tools" / "recording.py"
-RECORDING: Any = runpy.run_path(str(TOOL))
-SHOWN: Final = ROOT / "docs" / "assets" / RECORDING["NAME"]
-OUTCOME: Final = re.compile(r"([\d,]+) puts, none failed")
+RECORDER_SCRIPT: Final = ROOT / "tools" / "recording.py"
+RECORDER_GLOBALS: Any = runpy.run_path(str(RECORDER_SCRIPT))
+PUBLISHED_RECORDING: Final = ROOT / "docs" / "assets" / RECORDER_GLOBALS["NAME"]
+SUMMARY_PATTERN: Final = re.compile(r"([\d,]+) puts, none failed")
 
 
-def text(cast: Path, kind: str) -> str:
+def read_cast_text(cast: Path, kind: str) -> str:
     """What was typed ("i") in a recording, or what the terminal has shown ("o")."""
-    events = RECORDING["events_of"](cast.read_text())
+    events = RECORDER_GLOBALS["events_of"](cast.read_text())
     return "".join(event.text for event in events if event.kind == kind)
 
 
-def test_anybody_can_have_the_session(new_etcd: Path, tmp_path: Path) -> None:
+def test_demo_is_reproducible(etcd37_binary: Path, tmp_path: Path) -> None:
     """With the commands of the recording, and addresses that nobody else has. The program that puts
     rests now and then: it is to notice when nobody answers, and not to use the whole machine."""
     network = f"127.{20 + os.getpid() % 200}.{os.getpid() // 200 % 250}."
     command = [
         sys.executable,
-        TOOL,
-        new_etcd,
+        RECORDER_SCRIPT,
+        etcd37_binary,
         "--network",
         network,
         "--folder",
         tmp_path,
         "--rest=0.03",
     ]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    cast = tmp_path / SHOWN.with_suffix(".cast").name
-    typed = text(cast, "i").replace(network, "127.0.0.")
-    assert typed == text(SHOWN.with_suffix(".cast"), "i"), "it has changed: make recording"
-    seen = text(cast, "o")
-    (puts,) = OUTCOME.findall(seen)
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    cast = tmp_path / PUBLISHED_RECORDING.with_suffix(".cast").name
+    typed = read_cast_text(cast, "i").replace(network, "127.0.0.")
+    assert typed == read_cast_text(PUBLISHED_RECORDING.with_suffix(".cast"), "i"), (
+        "it has changed: make recording"
+    )
+    output = read_cast_text(cast, "o")
+    (puts,) = SUMMARY_PATTERN.findall(output)
     assert puts != "0"
-    assert f"{puts} keys are there" in seen
+    assert f"{puts} keys are there" in output
 
 
-def test_the_readme_shows_what_was_recorded() -> None:
-    cast, picture = SHOWN.with_suffix(".cast"), SHOWN.with_suffix(".svg")
-    events = RECORDING["events_of"](cast.read_text())
-    assert picture.read_text() == RECORDING["picture"](events)
-    (puts,) = OUTCOME.findall(text(cast, "o"))
+def test_readme_matches_recording() -> None:
+    cast, svg = PUBLISHED_RECORDING.with_suffix(".cast"), PUBLISHED_RECORDING.with_suffix(".svg")
+    events = RECORDER_GLOBALS["events_of"](cast.read_text())
+    assert svg.read_text() == RECORDER_GLOBALS["picture"](events)
+    (puts,) = SUMMARY_PATTERN.findall(read_cast_text(cast, "o"))
     assert f" {puts} puts failed" in " ".join((ROOT / "README.md").read_text().split())

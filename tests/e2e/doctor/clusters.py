@@ -16,86 +16,88 @@ import yaml
 from kvorum import Client
 from kvorum.client.data import Member
 from kvorum.client.errors import Error
-from tests.e2e.doctor.machines import Command, Machine, Site
+from tests.e2e.doctor.machines import EmulatedMachine, EmulatedNetwork, TerminalCommand
 from tests.harness.wait import wait_for
 
-HOME: Final = "/var/lib/kvorum"
+MEMBER_DIR: Final = "/var/lib/kvorum"
 Settings = dict[str, object]
 
 
-class Cluster(ABC):
+class MachineCluster(ABC):
     """``machines`` are those that are powered on and meant to run a member."""
 
     scheme: str
-    data: str
+    data_dir: str
     """The members' data directory."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.site = Site(folder)
-        self.machines: list[Machine] = []
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.network = EmulatedNetwork(directory)
+        self.machines: list[EmulatedMachine] = []
 
     @abstractmethod
-    def found(self) -> None:
+    def bootstrap(self) -> None:
         """Create the cluster."""
 
     @abstractmethod
-    def start(self, machine: Machine) -> object:
+    def start(self, machine: EmulatedMachine) -> object:
         """Start a member in the usual way, without waiting for it."""
 
     @abstractmethod
-    def _set(self, machine: Machine, settings: Settings) -> None:
+    def _update_settings(self, machine: EmulatedMachine, settings: Settings) -> None:
         """Change settings for a member's next start."""
 
     @abstractmethod
-    def client(self, *machines: Machine, timeout: float = 10.0) -> Client:
+    def client(self, *machines: EmulatedMachine, timeout: float = 10.0) -> Client:
         """Return an administrator's client for these machines, by default for all."""
 
-    def boot(self) -> Machine:
+    def add_machine(self) -> EmulatedMachine:
         """Add an empty machine."""
-        self.machines.append(self.site.boot())
+        self.machines.append(self.network.boot_machine())
         return self.machines[-1]
 
-    def scrap(self, machine: Machine) -> None:
+    def destroy_machine(self, machine: EmulatedMachine) -> None:
         self.machines.remove(machine)
         machine.power_off()
 
-    def urls(self, machines: Iterable[Machine]) -> list[str]:
-        return [f"{self.scheme}://{one.address}:2379" for one in machines or self.machines]
+    def get_client_urls(self, machines: Iterable[EmulatedMachine]) -> list[str]:
+        return [f"{self.scheme}://{machine.address}:2379" for machine in machines or self.machines]
 
-    def kill(self, *machines: Machine, how: signal.Signals = signal.SIGKILL) -> None:
-        running = [Path(f"/proc/{pid}") for one in machines for pid in one.processes()]
+    def kill(self, *machines: EmulatedMachine, signum: signal.Signals = signal.SIGKILL) -> None:
+        running = [
+            Path(f"/proc/{pid}") for machine in machines for pid in machine.list_member_pids()
+        ]
         for machine in machines:
-            machine.signal(how)
+            machine.signal_member(signum)
         wait_for(lambda: not any(map(Path.exists, running)), f"exit of {machines}")
 
-    def configure(self, settings: Settings) -> None:
+    def restart_with_settings(self, settings: Settings) -> None:
         """Restart all members with other settings."""
         self.kill(*self.machines)
         for machine in self.machines:
-            self._set(machine, settings)
+            self._update_settings(machine, settings)
             self.start(machine)
-        self.wait_until_whole()
+        self.wait_until_healthy()
 
-    def members(self) -> list[Member]:
+    def list_members(self) -> list[Member]:
         with self.client() as db:
             return db.cluster.members()
 
-    def roles(self) -> list[Machine]:
+    def get_leader_and_followers(self) -> list[EmulatedMachine]:
         """Return the leader, followed by the others."""
 
-        def leads(machine: Machine) -> bool:
+        def is_leader(machine: EmulatedMachine) -> bool:
             with self.client(machine) as db:
-                status = db.cluster.status()
+                statuses = db.cluster.status()
             return any(
-                one.member == one.leader and f"//{machine.address}:" in one.endpoint
-                for one in status
+                status.member == status.leader and f"//{machine.address}:" in status.endpoint
+                for status in statuses
             )
 
-        leader = wait_for(lambda: next(filter(leads, self.machines), None), "leader")
-        return [leader, *(one for one in self.machines if one is not leader)]
+        leader = wait_for(lambda: next(filter(is_leader, self.machines), None), "leader")
+        return [leader, *(machine for machine in self.machines if machine is not leader)]
 
-    def flaw(self) -> str:
+    def find_health_problem(self) -> str:
         """Return what a client finds wrong. Empty if there are three voters and no other members,
         and each of them takes a write and reads it back."""
         try:
@@ -104,9 +106,9 @@ class Cluster(ABC):
         except Error as error:
             return f"cannot list the members: {error}"
         if len(members) != 3 or any(member.learner for member in members):
-            return f"the members are {[one.name or 'unstarted' for one in members]}"
+            return f"the members are {[member.name or 'unstarted' for member in members]}"
         for member in members:
-            machine = self.machine_of(member)
+            machine = self.find_machine(member)
             if machine is None:
                 return f"no machine has the addresses of {member.name}"
             try:
@@ -117,55 +119,61 @@ class Cluster(ABC):
                 return f"{member.name}: {error}"
         return ""
 
-    def machine_of(self, member: Member) -> Machine | None:
+    def find_machine(self, member: Member) -> EmulatedMachine | None:
         """Return the machine that has both of a member's addresses."""
-        for one in self.machines:
-            both = (member.peer_urls, member.client_urls)
-            if all(any(f"//{one.address}:" in url for url in urls) for urls in both):
-                return one
+        for machine in self.machines:
+            url_lists = (member.peer_urls, member.client_urls)
+            if all(any(f"//{machine.address}:" in url for url in urls) for urls in url_lists):
+                return machine
         return None
 
-    def wait_until_whole(self) -> None:
+    def wait_until_healthy(self) -> None:
         with suppress(AssertionError):
-            wait_for(lambda: not self.flaw(), "whole cluster", every=0.2)
+            wait_for(lambda: not self.find_health_problem(), "whole cluster", interval=0.2)
             return
-        raise AssertionError(self.flaw())
+        raise AssertionError(self.find_health_problem())
 
-    def logs(self) -> str:
+    def tail_logs(self) -> str:
         """Return the end of each member's log, to explain a failure."""
-        tail = f"tail -qn 4 {HOME}/kvorum.log /run/kvorum.service.log 2>/dev/null | cut -c-400"
-        return "".join(f"{one}:\n{one.start(tail).wait().output}" for one in self.machines)
+        tail = (
+            f"tail -qn 4 {MEMBER_DIR}/kvorum.log /run/kvorum.service.log 2>/dev/null | cut -c-400"
+        )
+        return "".join(
+            f"{machine}:\n{machine.start(tail).wait().output}" for machine in self.machines
+        )
 
     def close(self) -> None:
-        self.site.close()
+        self.network.close()
 
 
-class UpCluster(Cluster):
+class KvorumUpCluster(MachineCluster):
     """Made by ``kvorum up``, with TLS and authentication. The members run in terminals."""
 
     scheme = "https"
-    data = f"{HOME}/data"
+    data_dir = f"{MEMBER_DIR}/data"
 
-    def found(self) -> None:
+    def bootstrap(self) -> None:
         command = "kvorum up"
         for _ in range(3):
-            command = _invitation(self.boot().start(command))
+            command = _wait_for_join_command(self.add_machine().start(command))
         first = self.machines[0]
-        self._cacert = self.folder / "authority.pem"
-        self._cacert.write_bytes(first.path(f"{HOME}/tls/authority.pem").read_bytes())
+        self._cacert = self.directory / "authority.pem"
+        self._cacert.write_bytes(
+            first.get_host_path(f"{MEMBER_DIR}/tls/authority.pem").read_bytes()
+        )
         (self._password,) = re.findall(r"password (\w+)", first.commands[-1].output)
-        self.wait_until_whole()
+        self.wait_until_healthy()
 
-    def start(self, machine: Machine) -> Command:
+    def start(self, machine: EmulatedMachine) -> TerminalCommand:
         return machine.start("kvorum up")
 
-    def _set(self, machine: Machine, settings: Settings) -> None:
-        file = machine.path(f"{HOME}/kvorum.yaml")
+    def _update_settings(self, machine: EmulatedMachine, settings: Settings) -> None:
+        file = machine.get_host_path(f"{MEMBER_DIR}/kvorum.yaml")
         file.write_text(yaml.safe_dump(yaml.safe_load(file.read_text()) | settings))
 
-    def client(self, *machines: Machine, timeout: float = 10.0) -> Client:
+    def client(self, *machines: EmulatedMachine, timeout: float = 10.0) -> Client:
         return Client(
-            self.urls(machines),
+            self.get_client_urls(machines),
             user="root",
             password=self._password,
             cacert=self._cacert,
@@ -173,75 +181,83 @@ class UpCluster(Cluster):
         )
 
 
-def _invitation(up: Command) -> str:
+def _wait_for_join_command(up: TerminalCommand) -> str:
     """Return the command for the next machine, once the member is ready."""
 
-    def printed() -> re.Match[str] | None:
-        assert up.code is None, up.output
+    def find_join_command() -> re.Match[str] | None:
+        assert up.exit_code is None, up.output
         return re.search(r"(kvorum up --join \S+)\n", up.output)
 
-    return wait_for(printed, "member that is ready", timeout=100)[1]
+    return wait_for(find_join_command, "member that is ready", timeout=100)[1]
 
 
-class FlagsCluster(Cluster):
+class EtcdFlagsCluster(MachineCluster):
     """Started with etcd's flags, without TLS. The members run as the service ``kvorum``, and back
     up to ``archive``."""
 
     scheme = "http"
-    data = HOME
-    _UNIT: Final = "/etc/systemd/system/kvorum.service"
+    data_dir = MEMBER_DIR
+    _UNIT_PATH: Final = "/etc/systemd/system/kvorum.service"
 
     @property
     def archive(self) -> Path:
-        return self.folder / "archive"
+        return self.directory / "archive"
 
-    def found(self) -> None:
+    def bootstrap(self) -> None:
         self.archive.mkdir()
-        machines = [self.boot() for _ in range(3)]
-        everyone = ",".join(f"{one.name}=http://{one.address}:2380" for one in machines)
-        for one in machines:
-            first: Settings = {
-                "name": one.name,
-                "initial-advertise-peer-urls": f"http://{one.address}:2380",
-                "initial-cluster": everyone,
+        machines = [self.add_machine() for _ in range(3)]
+        initial_cluster = ",".join(
+            f"{machine.name}=http://{machine.address}:2380" for machine in machines
+        )
+        for machine in machines:
+            initial_settings: Settings = {
+                "name": machine.name,
+                "initial-advertise-peer-urls": f"http://{machine.address}:2380",
+                "initial-cluster": initial_cluster,
             }
-            self.install(one, first)
-            self.start(one)
-        self.wait_until_whole()
+            self.install_service(machine, initial_settings)
+            self.start(machine)
+        self.wait_until_healthy()
 
-    def install(self, machine: Machine, first: Settings, variables: Iterable[str] = ()) -> None:
-        """Write a member's service. Its name and cluster are in ``first`` or in ``variables``."""
-        machine.path(self._UNIT).write_text(" ".join([*variables, "exec kvorum"]))
-        usual: Settings = {
-            "data-dir": self.data,
+    def install_service(
+        self, machine: EmulatedMachine, initial_settings: Settings, variables: Iterable[str] = ()
+    ) -> None:
+        """Write a member's service. Its name and cluster are in ``initial_settings`` or in ``variables``."""
+        machine.get_host_path(self._UNIT_PATH).write_text(" ".join([*variables, "exec kvorum"]))
+        defaults: Settings = {
+            "data-dir": self.data_dir,
             "listen-client-urls": "http://0.0.0.0:2379",
             "advertise-client-urls": f"http://{machine.address}:2379",
             "listen-peer-urls": "http://0.0.0.0:2380",
             "backup-to": self.archive.as_uri(),
         }
-        self._set(machine, usual | first)
+        self._update_settings(machine, defaults | initial_settings)
 
-    def boot(self) -> Machine:
-        made = super().boot()
-        self._list_endpoints()
-        return made
+    def add_machine(self) -> EmulatedMachine:
+        machine = super().add_machine()
+        self._export_endpoints()
+        return machine
 
-    def scrap(self, machine: Machine) -> None:
-        super().scrap(machine)
-        self._list_endpoints()
+    def destroy_machine(self, machine: EmulatedMachine) -> None:
+        super().destroy_machine(machine)
+        self._export_endpoints()
 
-    def _list_endpoints(self) -> None:
+    def _export_endpoints(self) -> None:
         """Name all members in each machine's shell, as docs/operating.md does, its own first."""
         for machine in self.machines:
-            ordered = sorted(self.machines, key=lambda one: one is not machine)
-            machine.environment["ETCDCTL_ENDPOINTS"] = ",".join(self.urls(ordered))
+            ordered = sorted(self.machines, key=lambda other: other is not machine)
+            machine.environment["ETCDCTL_ENDPOINTS"] = ",".join(self.get_client_urls(ordered))
 
-    def start(self, machine: Machine) -> str:
+    def start(self, machine: EmulatedMachine) -> str:
         return machine.run("systemctl start kvorum")
 
-    def _set(self, machine: Machine, settings: Settings) -> None:
-        with machine.path(self._UNIT).open("a") as unit:  # of two equal flags, the last one counts
-            unit.writelines(f" --{name}={shlex.quote(str(to))}" for name, to in settings.items())
+    def _update_settings(self, machine: EmulatedMachine, settings: Settings) -> None:
+        with machine.get_host_path(self._UNIT_PATH).open(
+            "a"
+        ) as unit:  # of two equal flags, the last one counts
+            unit.writelines(
+                f" --{name}={shlex.quote(str(value))}" for name, value in settings.items()
+            )
 
-    def client(self, *machines: Machine, timeout: float = 10.0) -> Client:
-        return Client(self.urls(machines), timeout=timeout)
+    def client(self, *machines: EmulatedMachine, timeout: float = 10.0) -> Client:
+        return Client(self.get_client_urls(machines), timeout=timeout)

@@ -6,139 +6,152 @@ import re
 from time import monotonic
 from typing import Final, NamedTuple
 
-from tests.e2e.doctor.clusters import Cluster, FlagsCluster
-from tests.e2e.doctor.examination import diagnose
-from tests.e2e.doctor.kinds import Harm
-from tests.e2e.doctor.machines import Command, Machine
+from tests.e2e.doctor.clusters import EtcdFlagsCluster, MachineCluster
+from tests.e2e.doctor.examination import run_doctor
+from tests.e2e.doctor.kinds import InjectedFault
+from tests.e2e.doctor.machines import EmulatedMachine, TerminalCommand
 from tests.harness.wait import wait_for
 
-PATIENCE: Final = 25.0
+RECOVERY_TIMEOUT_SECONDS: Final = 25.0
 """Seconds to wait for a recovery after the last thing that could be done."""
-_DO: Final = re.compile(r"^\s+do: (?P<command>.*?)(?:\s+\(on (?P<on>[^()]*)\))?$")
-_LOOKS: Final = re.compile(r"(systemctl status|journalctl|du|ss|nft|kvorumutl verify) ")
+_DO_LINE: Final = re.compile(r"^\s+do: (?P<command>.*?)(?:\s+\(on (?P<on>[^()]*)\))?$")
+_READ_ONLY_COMMAND: Final = re.compile(r"(systemctl status|journalctl|du|ss|nft|kvorumutl verify) ")
 """Commands that only show something. Their exit code is a result, not a failure."""
-_NOT_YET: Final = re.compile("can only promote a learner member which is in sync|Try again in 5 s")
+_TRANSIENT_ERROR: Final = re.compile(
+    "can only promote a learner member which is in sync|Try again in 5 s"
+)
 """The errors for a member that is still copying data, or has just started. The operator tries
 again."""
-STARTS: Final = re.compile(r"(^|[;&|] |[(])(\w+=\S+ )*kvorum( |$)")
+FOREGROUND_COMMAND: Final = re.compile(r"(^|[;&|] |[(])(\w+=\S+ )*kvorum( |$)")
 """Commands that run a member in the terminal, and so never exit."""
 
 
-class Step(NamedTuple):
-    """A ``do:`` line. ``on`` is empty for any machine, and ``why`` is the finding above it."""
+class RemediationStep(NamedTuple):
+    """A ``do:`` line. ``host`` is empty for any machine, and ``finding`` is the finding above it."""
 
     command: str
-    on: str
-    why: str
+    host: str
+    finding: str
 
 
-def steps(printed: str, condition: str = "") -> list[Step]:
+def parse_remediation_steps(output: str, condition: str = "") -> list[RemediationStep]:
     """Return the commands for problems that exist now. They include those in sentences such as "If
     ..., run `...`", if ``condition`` matches the first half."""
-    found, why = [], ""
-    for line in printed.splitlines():
-        if do := _DO.match(line):
-            found.append(Step(do["command"], do["on"] or "", why))
+    steps, finding = [], ""
+    for line in output.splitlines():
+        if match := _DO_LINE.match(line):
+            steps.append(RemediationStep(match["command"], match["on"] or "", finding))
         else:
-            why = f"{why} {line.strip()}" if line.startswith(" ") else line
-            if condition and (do := re.search(rf"If [^.`]*{condition}[^.`]*`([^`]+)`", line)):
-                found.append(Step(do[1], "", why))
-    return [step for step in found if not step.why.startswith(("later", "ok"))]
+            finding = f"{finding} {line.strip()}" if line.startswith(" ") else line
+            if condition and (match := re.search(rf"If [^.`]*{condition}[^.`]*`([^`]+)`", line)):
+                steps.append(RemediationStep(match[1], "", finding))
+    return [step for step in steps if not step.finding.startswith(("later", "ok"))]
 
 
-class Operator:
-    """``done`` lists what was done, for the table."""
+class SimulatedOperator:
+    """``actions`` lists what was done, for the table."""
 
-    def __init__(self, cluster: Cluster, harm: Harm, done: list[str]) -> None:
+    def __init__(self, cluster: MachineCluster, fault: InjectedFault, actions: list[str]) -> None:
         self._cluster = cluster
-        self._harm = harm
-        self._hand = harm.hand
-        self._done = done
+        self._fault = fault
+        self._manual_fix = fault.manual_fix
+        self._actions = actions
         self._tried: set[tuple[str, str]] = set()
-        self._printed = ""
+        self._doctor_output = ""
 
-    def cure(self) -> None:
+    def remediate(self) -> None:
         """Return once clients find the cluster whole, and ``doctor`` no longer reports the trouble.
         Raises AssertionError if a command fails, or if the advice does not help."""
-        end = monotonic() + PATIENCE
+        deadline = monotonic() + RECOVERY_TIMEOUT_SECONDS
         while True:
-            if self._act():
-                end = monotonic() + PATIENCE
-            flaw = self._cluster.flaw()
-            if not flaw and not diagnose(self._desk)[0].about(self._harm):
+            if self._follow_new_advice():
+                deadline = monotonic() + RECOVERY_TIMEOUT_SECONDS
+            problem = self._cluster.find_health_problem()
+            if not problem and not run_doctor(self._login_machine)[0].get_matching_findings(
+                self._fault
+            ):
                 return
-            assert monotonic() < end, f"{flaw or 'still reported'}:\n{self._printed}"
+            assert monotonic() < deadline, f"{problem or 'still reported'}:\n{self._doctor_output}"
 
     @property
-    def _desk(self) -> Machine:
+    def _login_machine(self) -> EmulatedMachine:
         """Where the operator is logged in: on a healthy machine, if there is one."""
-        return min(self._cluster.machines, key=lambda one: one in self._harm.culprits)
+        return min(self._cluster.machines, key=lambda machine: machine in self._fault.culprits)
 
-    def _act(self) -> bool:
+    def _follow_new_advice(self) -> bool:
         """Follow the advice that is new. Return whether there was anything to do."""
-        self._printed = self._desk.start("kvorumctl doctor").wait().output
-        advice = {one[:2]: one for one in steps(self._printed, self._harm.condition)}
-        new = [one for key, one in advice.items() if key not in self._tried and self._can(one)]
-        looks = [one for one in new if _LOOKS.match(one.command)]
-        for step in looks:
-            self._follow(step)
-        hand, self._hand = self._hand, None
-        if hand is not None:
-            hand.do()
-            self._done.append(f"by hand: {hand.what}")
+        self._doctor_output = self._login_machine.start("kvorumctl doctor").wait().output
+        advice = {
+            step[:2]: step
+            for step in parse_remediation_steps(self._doctor_output, self._fault.condition)
+        }
+        new_steps = [
+            step for key, step in advice.items() if key not in self._tried and self._can_run(step)
+        ]
+        read_only = [step for step in new_steps if _READ_ONLY_COMMAND.match(step.command)]
+        for step in read_only:
+            self._run_step(step)
+        manual_fix, self._manual_fix = self._manual_fix, None
+        if manual_fix is not None:
+            manual_fix.apply()
+            self._actions.append(f"by hand: {manual_fix.description}")
             return True
-        for step in new:
-            if step not in looks:
-                self._follow(step)
-        return bool(new)
+        for step in new_steps:
+            if step not in read_only:
+                self._run_step(step)
+        return bool(new_steps)
 
-    def _can(self, step: Step) -> bool:
-        return self._harm.lost is None or step.on != self._harm.lost.name
+    def _can_run(self, step: RemediationStep) -> bool:
+        return self._fault.lost is None or step.host != self._fault.lost.name
 
-    def _follow(self, step: Step) -> None:
+    def _run_step(self, step: RemediationStep) -> None:
         self._tried.add(step[:2])
-        named = [one for one in self._cluster.machines if step.on == one.name]
-        assert named or step.on in ("", "this machine"), f"there is no such machine: {step}"
-        done = self._paste(named[0] if named else self._desk, step.command)
+        targets = [machine for machine in self._cluster.machines if step.host == machine.name]
+        assert targets or step.host in ("", "this machine"), f"there is no such machine: {step}"
+        result = self._run_command(targets[0] if targets else self._login_machine, step.command)
         if replaced := re.search(r"member replace (\S+)", step.command):
-            self._replace(replaced[1], done.output)
+            self._replace_machine(replaced[1], result.output)
 
-    def _paste(self, machine: Machine, line: str) -> Command:
-        self._done.append(f"{machine}: {re.sub(r'kv1[.][^ ]+', 'TOKEN', line)}")
+    def _run_command(self, machine: EmulatedMachine, line: str) -> TerminalCommand:
+        self._actions.append(f"{machine}: {re.sub(r'kv1[.][^ ]+', 'TOKEN', line)}")
         command = machine.start(line)
-        if STARTS.search(line):
+        if FOREGROUND_COMMAND.search(line):
             wait_for(
-                lambda: command.code is not None or bool(command.output), f"output of `{line}`"
+                lambda: command.exit_code is not None or bool(command.output), f"output of `{line}`"
             )
         else:
             command.wait()
-        end = monotonic() + PATIENCE
-        while _NOT_YET.search(command.output) and monotonic() < end:
+        deadline = monotonic() + RECOVERY_TIMEOUT_SECONDS
+        while _TRANSIENT_ERROR.search(command.output) and monotonic() < deadline:
             command = machine.start(line).wait()
-        allowed = range(126) if _LOOKS.match(line) else (None, 0)
-        assert command.code in allowed, f"`{line}` exited with {command.code}:\n{command.output}"
+        allowed = range(126) if _READ_ONLY_COMMAND.match(line) else (None, 0)
+        assert command.exit_code in allowed, (
+            f"`{line}` exited with {command.exit_code}:\n{command.output}"
+        )
         return command
 
-    def _replace(self, name: str, printed: str) -> None:
+    def _replace_machine(self, name: str, output: str) -> None:
         """If ``member replace`` asks for a new machine, get one, and give the old one back."""
         cluster = self._cluster
-        old = [one for one in cluster.machines if one.name == name]
-        if join := re.search(r"kvorum up --join .*", printed):
-            joined = self._paste(cluster.boot(), join[0])
-            wait_for(lambda: joined.code is not None or "is ready" in joined.output, "new member")
-            assert joined.code is None, joined.output
-        elif add := re.search(r"kvorumctl member add .*", printed):
-            assert isinstance(cluster, FlagsCluster), printed
-            new = cluster.boot()
-            added = self._paste(
-                self._desk, add[0].replace("NAME", new.name).replace("HOST", new.address)
+        old = [machine for machine in cluster.machines if machine.name == name]
+        if join := re.search(r"kvorum up --join .*", output):
+            joined = self._run_command(cluster.add_machine(), join[0])
+            wait_for(
+                lambda: joined.exit_code is not None or "is ready" in joined.output, "new member"
             )
-            cluster.install(new, {}, variables=re.findall(r"ETCD_\w+=.*", added.output))
-            self._paste(new, "systemctl start kvorum")
-            (last,) = re.findall(r"kvorumctl member (?:replace|promote) .*", printed)
-            (member,) = re.findall(r"Member +(\w+) added", added.output)
-            self._paste(self._desk, last.replace(" ID", f" {member}"))
+            assert joined.exit_code is None, joined.output
+        elif add := re.search(r"kvorumctl member add .*", output):
+            assert isinstance(cluster, EtcdFlagsCluster), output
+            new = cluster.add_machine()
+            added = self._run_command(
+                self._login_machine, add[0].replace("NAME", new.name).replace("HOST", new.address)
+            )
+            cluster.install_service(new, {}, variables=re.findall(r"ETCD_\w+=.*", added.output))
+            self._run_command(new, "systemctl start kvorum")
+            (final_command,) = re.findall(r"kvorumctl member (?:replace|promote) .*", output)
+            (member_id,) = re.findall(r"Member +(\w+) added", added.output)
+            self._run_command(self._login_machine, final_command.replace(" ID", f" {member_id}"))
         else:
             return
         for machine in old:
-            cluster.scrap(machine)
+            cluster.destroy_machine(machine)

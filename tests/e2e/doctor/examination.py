@@ -8,113 +8,140 @@ from dataclasses import dataclass, field
 from time import monotonic
 from typing import Any, Final
 
-from tests.e2e.doctor.clusters import Cluster
-from tests.e2e.doctor.kinds import Harm
-from tests.e2e.doctor.machines import Command, Machine
-from tests.e2e.doctor.witness import Witness
+from tests.e2e.doctor.clusters import MachineCluster
+from tests.e2e.doctor.kinds import InjectedFault
+from tests.e2e.doctor.machines import EmulatedMachine, TerminalCommand
+from tests.e2e.doctor.witness import AvailabilityOracle
 from tests.harness.wait import wait_for
 
-PATIENCE: Final = 15.0
+DETECTION_TIMEOUT_SECONDS: Final = 15.0
 """Seconds within which the culprit must be named. Some rules need statistics."""
-_BLAME: Final = ("WARNING", "FAILING")
-_SYMPTOMS: Final = ("slow-calls", "busy", "behind")
+_BLAMING_SEVERITIES: Final = ("WARNING", "FAILING")
+_SYMPTOM_RULES: Final = ("slow-calls", "busy", "behind")
 """Rules that are true of innocent members, too, while they suffer from another's trouble."""
-_OF_ALL: Final = ("full", "nearly-full")
+_CLUSTER_WIDE_RULES: Final = ("full", "nearly-full")
 """Rules about the whole cluster, whose member is only a cell to highlight."""
 
 
 @dataclass
-class Record:
+class ScenarioResult:
     """One row of the table."""
 
-    verdict: str = ""
-    truth: bool = True
-    seconds: float = 0.0
+    summary: str = ""
+    writes_work: bool = True
+    doctor_seconds: float = 0.0
     """The longest that ``doctor`` took."""
-    named_after: float | None = None
+    detection_seconds: float | None = None
     """Seconds until ``doctor`` named the culprit on all machines. None if it never did."""
-    cure: list[str] = field(default_factory=list)
-    false: list[str] = field(default_factory=list)
+    actions: list[str] = field(default_factory=list)
+    wrong_summaries: list[str] = field(default_factory=list)
     """Verdicts that were not true."""
-    missed: list[str] = field(default_factory=list)
+    misdiagnoses: list[str] = field(default_factory=list)
     """Diagnoses that did not name the culprit, or blamed another member."""
-    uncured: str = ""
-    total: float = 0.0
+    remediation_error: str = ""
+    total_seconds: float = 0.0
 
 
 class Diagnosis:
     """What ``kvorumctl doctor -w json`` has printed on a machine."""
 
-    def __init__(self, machine: Machine, done: Command) -> None:
+    def __init__(self, machine: EmulatedMachine, command: TerminalCommand) -> None:
         self.machine = machine
-        self.seconds = done.seconds
+        self.doctor_seconds = command.seconds
         try:
-            told = json.loads(done.output)
+            report = json.loads(command.output)
         except ValueError:
-            told = {"facts": [{"answer": done.output.strip(), "severity": "UNKNOWN"}]}
-        self.verdict: str = told["facts"][0]["answer"]
+            report = {"facts": [{"answer": command.output.strip(), "severity": "UNKNOWN"}]}
+        self.summary: str = report["facts"][0]["answer"]
         self.findings: list[dict[str, Any]] = [
-            one for one in told.get("findings", []) if "ended" not in one
+            finding for finding in report.get("findings", []) if "ended" not in finding
         ]
-        self.works = {"FAILING": False, "UNKNOWN": None}.get(told["facts"][0].get("severity"), True)
+        self.writes_work = {"FAILING": False, "UNKNOWN": None}.get(
+            report["facts"][0].get("severity"), True
+        )
         """Whether it says that writes work. None if it does not claim to know."""
 
     def __str__(self) -> str:
-        return "\n  ".join([f"on {self.machine}: {self.verdict}", *map(_text, self.findings)])
+        return "\n  ".join(
+            [f"on {self.machine}: {self.summary}", *map(_format_finding, self.findings)]
+        )
 
-    def about(self, harm: Harm) -> list[str]:
+    def get_matching_findings(self, fault: InjectedFault) -> list[str]:
         """Return the findings that describe a harm."""
-        return [text for text in map(_text, self.findings) if re.search(harm.says, text)]
+        return [
+            text
+            for text in map(_format_finding, self.findings)
+            if re.search(fault.finding_pattern, text)
+        ]
 
-    def names(self, harm: Harm, machines: list[Machine]) -> bool:
+    def identifies_culprits(self, fault: InjectedFault, machines: list[EmulatedMachine]) -> bool:
         """Whether it names all culprits, with the right words, and blames no other member."""
-        about = " ".join(self.about(harm)).replace("This machine", self.machine.name)
-        named = all(re.search(rf"\b({one.name}|{one.address})\b", about) for one in harm.culprits)
+        text = " ".join(self.get_matching_findings(fault)).replace(
+            "This machine", self.machine.name
+        )
+        all_named = all(
+            re.search(rf"\b({machine.name}|{machine.address})\b", text)
+            for machine in fault.culprits
+        )
         blamed = {
-            one.get("member")
-            for one in self.findings
-            if one.get("severity") in _BLAME and one["rule"] not in (*_SYMPTOMS, *_OF_ALL)
+            finding.get("member")
+            for finding in self.findings
+            if finding.get("severity") in _BLAMING_SEVERITIES
+            and finding["rule"] not in (*_SYMPTOM_RULES, *_CLUSTER_WIDE_RULES)
         }
-        innocent = {one.name for one in machines if one not in harm.culprits}
-        return bool(about) and named and not blamed & innocent
+        innocent = {machine.name for machine in machines if machine not in fault.culprits}
+        return bool(text) and all_named and not blamed & innocent
 
 
-def _text(finding: dict[str, Any]) -> str:
+def _format_finding(finding: dict[str, Any]) -> str:
     return f"{finding['fault']} {finding.get('figures', '')}".replace("\xa0", " ")
 
 
-def diagnose(*machines: Machine) -> list[Diagnosis]:
+def run_doctor(*machines: EmulatedMachine) -> list[Diagnosis]:
     """Run ``doctor`` on these machines at the same time."""
-    started = [(one, one.start("kvorumctl doctor -w json")) for one in machines]
+    started = [(machine, machine.start("kvorumctl doctor -w json")) for machine in machines]
     return [Diagnosis(machine, command.wait()) for machine, command in started]
 
 
-def examine(cluster: Cluster, harm: Harm, witness: Witness, record: Record) -> None:
+def check_diagnosis(
+    cluster: MachineCluster,
+    fault: InjectedFault,
+    oracle: AvailabilityOracle,
+    result: ScenarioResult,
+) -> None:
     """Ask until all machines name the culprit. Every verdict on the way has to be true."""
-    began = monotonic()
+    started_at = monotonic()
     # During an election, either verdict would be out of date by the time it is printed.
-    wait_for(lambda: witness.writes_work(monotonic()) == harm.writes, "effect on writes")
-    end = monotonic() + PATIENCE
+    wait_for(lambda: oracle.can_write(monotonic()) == fault.writes_work, "effect on writes")
+    deadline = monotonic() + DETECTION_TIMEOUT_SECONDS
     while True:
-        asked = monotonic()
-        found = diagnose(*cluster.machines)
-        answered = monotonic()
-        record.seconds = max(record.seconds, *(one.seconds for one in found))
-        record.truth = witness.writes_work(asked)
-        for one in found:
-            truth = record.truth
-            if one.machine is harm.isolated:
-                truth = witness.writes_work(asked, [one.machine])
-            if one.works is (not truth) and str(one) not in record.false:
-                record.false.append(str(one))
-        informed = [one for one in found if one.machine is not harm.isolated]
-        record.verdict = " / ".join(sorted({one.verdict for one in informed}))
-        record.missed = [
-            str(one)
-            for one in informed
-            if one.works is None or not one.names(harm, cluster.machines)
+        requested_at = monotonic()
+        diagnoses = run_doctor(*cluster.machines)
+        responded_at = monotonic()
+        result.doctor_seconds = max(
+            result.doctor_seconds, *(diagnosis.doctor_seconds for diagnosis in diagnoses)
+        )
+        result.writes_work = oracle.can_write(requested_at)
+        for diagnosis in diagnoses:
+            writes_work = result.writes_work
+            if diagnosis.machine is fault.isolated:
+                writes_work = oracle.can_write(requested_at, [diagnosis.machine])
+            if (
+                diagnosis.writes_work is (not writes_work)
+                and str(diagnosis) not in result.wrong_summaries
+            ):
+                result.wrong_summaries.append(str(diagnosis))
+        connected = [
+            diagnosis for diagnosis in diagnoses if diagnosis.machine is not fault.isolated
         ]
-        if not record.missed:
-            record.named_after = answered - began
-        if not record.missed or record.false or answered > end:
+        result.summary = " / ".join(sorted({diagnosis.summary for diagnosis in connected}))
+        result.misdiagnoses = [
+            str(diagnosis)
+            for diagnosis in connected
+            if diagnosis.writes_work is None
+            or not diagnosis.identifies_culprits(fault, cluster.machines)
+        ]
+        if not result.misdiagnoses:
+            result.detection_seconds = responded_at - started_at
+        if not result.misdiagnoses or result.wrong_summaries or responded_at > deadline:
             return

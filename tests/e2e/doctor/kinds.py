@@ -15,437 +15,489 @@ from urllib.request import ProxyHandler, Request, build_opener
 from kvorum.client import methods
 from kvorum.client.errors import Error
 from kvorum.commands.up import authority
-from kvorum.commands.up.certificates import authority_of
-from kvorum.commands.up.home import Home, write
+from kvorum.commands.up.certificates import load_ca
+from kvorum.commands.up.home import MemberDir, write_private_file
 from kvorum.common.pb import etcdserverpb as pb
-from tests.e2e.doctor.clusters import HOME, Cluster, FlagsCluster, UpCluster
-from tests.e2e.doctor.machines import FAILPOINTS, Machine
-from tests.e2e.doctor.witness import Work
-from tests.harness.seeds import new_random
+from tests.e2e.doctor.clusters import MEMBER_DIR, EtcdFlagsCluster, KvorumUpCluster, MachineCluster
+from tests.e2e.doctor.machines import FAILPOINT_PORT, EmulatedMachine
+from tests.e2e.doctor.witness import BackgroundWorker
+from tests.harness.seeds import make_rng
 from tests.harness.wait import wait_for
-from tests.harness.wal_damage import LogFile
+from tests.harness.wal_damage import WalSegmentEditor
 
-DOWN: Final = "not respond|not running|is down|stopped|majority"
-CUT: Final = "reach|cut off|connect|not respond"
+DOWN_PATTERN: Final = "not respond|not running|is down|stopped|majority"
+PARTITION_PATTERN: Final = "reach|cut off|connect|not respond"
 
 
-class Hand(NamedTuple):
+class ManualFix(NamedTuple):
     """Something that only a person can do, because no command could know how: for example, decide
     which file to delete."""
 
-    what: str
-    do: Callable[[], object]
+    description: str
+    apply: Callable[[], object]
 
 
-class Harm(NamedTuple):
+class InjectedFault(NamedTuple):
     """What has happened, for comparison with what ``doctor`` says."""
 
-    culprits: Sequence[Machine]
+    culprits: Sequence[EmulatedMachine]
     """The machines that a finding must name. No finding may blame another one."""
-    says: str
+    finding_pattern: str
     """A regular expression for the words of that finding."""
-    writes: bool = True
+    writes_work: bool = True
     """Whether the cluster still takes writes."""
-    hand: Hand | None = None
-    isolated: Machine | None = None
+    manual_fix: ManualFix | None = None
+    isolated: EmulatedMachine | None = None
     """A machine that can reach no other one, so that it knows only about its own member."""
-    lost: Machine | None = None
+    lost: EmulatedMachine | None = None
     """A machine that will never run again."""
     condition: str = ""
     """What the operator knows to be true, in the words of advice that begins with "If"."""
 
 
-class Stage:
+class ScenarioContext:
     """A healthy cluster, and what to undo after the trouble."""
 
-    def __init__(self, cluster: Cluster, after: ExitStack) -> None:
+    def __init__(self, cluster: MachineCluster, cleanup: ExitStack) -> None:
         self.cluster = cluster
-        self.after = after
-        self._settle()
+        self.cleanup = cleanup
+        self._wait_until_healthy()
 
-    def _settle(self) -> None:
+    def _wait_until_healthy(self) -> None:
         """Wait until ``doctor`` agrees on all machines that the cluster is healthy."""
 
-        def agrees() -> bool:
-            asked = [one.start("kvorumctl doctor") for one in self.cluster.machines]
-            return all("Survives one failure" in one.wait().output for one in asked)
+        def is_healthy() -> bool:
+            commands = [machine.start("kvorumctl doctor") for machine in self.cluster.machines]
+            return all("Survives one failure" in command.wait().output for command in commands)
 
-        wait_for(agrees, "clean bill of health", timeout=30)
-        self.leader, self.follower, self.other = self.cluster.roles()
+        wait_for(is_healthy, "clean bill of health", timeout=30)
+        self.leader, self.follower, self.other = self.cluster.get_leader_and_followers()
 
-    def configure(self, settings: dict[str, object], usual: dict[str, object]) -> None:
+    def override_settings(self, settings: dict[str, object], defaults: dict[str, object]) -> None:
         """Use other settings until the trouble is over."""
-        self.cluster.configure(settings)
-        self.after.callback(self.cluster.configure, usual)
-        self._settle()
+        self.cluster.restart_with_settings(settings)
+        self.cleanup.callback(self.cluster.restart_with_settings, defaults)
+        self._wait_until_healthy()
 
 
-class Trouble(NamedTuple):
-    cause: Callable[[Stage], Harm]
-    cluster: type[Cluster]
+class FaultScenario(NamedTuple):
+    inject: Callable[[ScenarioContext], InjectedFault]
+    cluster_type: type[MachineCluster]
     under_load: bool
 
     @property
     def name(self) -> str:
-        return self.cause.__name__
+        return self.inject.__name__
 
 
-TROUBLES: Final[list[Trouble]] = []
+SCENARIOS: Final[list[FaultScenario]] = []
 
 
-def trouble(
-    cluster: type[Cluster], *, under_load: bool = False
-) -> Callable[[Callable[[Stage], Harm]], None]:
-    return lambda cause: TROUBLES.append(Trouble(cause, cluster, under_load))
+def register_scenario(
+    cluster_type: type[MachineCluster], *, under_load: bool = False
+) -> Callable[[Callable[[ScenarioContext], InjectedFault]], None]:
+    return lambda inject: SCENARIOS.append(FaultScenario(inject, cluster_type, under_load))
 
 
 # Members that are down
 
 
-@trouble(UpCluster)
-def dead_follower(stage: Stage) -> Harm:
+@register_scenario(KvorumUpCluster)
+def kill_follower(context: ScenarioContext) -> InjectedFault:
     """a follower is killed"""
-    stage.cluster.kill(stage.follower)
-    return Harm([stage.follower], DOWN)
+    context.cluster.kill(context.follower)
+    return InjectedFault([context.follower], DOWN_PATTERN)
 
 
-@trouble(FlagsCluster, under_load=True)
-def dead_leader(stage: Stage) -> Harm:
+@register_scenario(EtcdFlagsCluster, under_load=True)
+def kill_leader(context: ScenarioContext) -> InjectedFault:
     """the leader is killed"""
-    stage.cluster.kill(stage.leader)
-    return Harm([stage.leader], DOWN)
+    context.cluster.kill(context.leader)
+    return InjectedFault([context.leader], DOWN_PATTERN)
 
 
-@trouble(FlagsCluster)
-def frozen_follower(stage: Stage) -> Harm:
+@register_scenario(EtcdFlagsCluster)
+def freeze_follower(context: ScenarioContext) -> InjectedFault:
     """a follower hangs"""
-    stage.follower.signal(signal.SIGSTOP)
-    return Harm([stage.follower], DOWN)
+    context.follower.signal_member(signal.SIGSTOP)
+    return InjectedFault([context.follower], DOWN_PATTERN)
 
 
-@trouble(UpCluster)
-def frozen_leader(stage: Stage) -> Harm:
+@register_scenario(KvorumUpCluster)
+def freeze_leader(context: ScenarioContext) -> InjectedFault:
     """the leader hangs"""
-    stage.leader.signal(signal.SIGSTOP)
-    return Harm([stage.leader], DOWN)
+    context.leader.signal_member(signal.SIGSTOP)
+    return InjectedFault([context.leader], DOWN_PATTERN)
 
 
-@trouble(UpCluster)
-def lost_majority(stage: Stage) -> Harm:
+@register_scenario(KvorumUpCluster)
+def kill_majority(context: ScenarioContext) -> InjectedFault:
     """the leader and a follower are killed"""
-    stage.cluster.kill(stage.leader, stage.follower)
-    return Harm([stage.leader, stage.follower], DOWN, writes=False)
+    context.cluster.kill(context.leader, context.follower)
+    return InjectedFault([context.leader, context.follower], DOWN_PATTERN, writes_work=False)
 
 
-@trouble(FlagsCluster)
-def power_failure(stage: Stage) -> Harm:
+@register_scenario(EtcdFlagsCluster)
+def kill_all_members(context: ScenarioContext) -> InjectedFault:
     """all members are killed"""
-    stage.cluster.kill(*stage.cluster.machines)
-    return Harm(list(stage.cluster.machines), DOWN, writes=False)
+    context.cluster.kill(*context.cluster.machines)
+    return InjectedFault(list(context.cluster.machines), DOWN_PATTERN, writes_work=False)
 
 
-@trouble(FlagsCluster)
-def overloaded_followers(stage: Stage) -> Harm:
+@register_scenario(EtcdFlagsCluster)
+def overload_followers(context: ScenarioContext) -> InjectedFault:
     """both followers run only a tenth of the time"""
-    stage.configure({"election-timeout": 5000}, {"election-timeout": 1000})
-    followers, over = [stage.follower, stage.other], threading.Event()
+    context.override_settings({"election-timeout": 5000}, {"election-timeout": 1000})
+    followers, stopped = [context.follower, context.other], threading.Event()
 
-    def starve() -> None:
-        while not over.is_set():
-            for number, seconds in (signal.SIGSTOP, 1.8), (signal.SIGCONT, 0.2):
-                for one in followers:
-                    one.signal(number)
-                over.wait(seconds)
+    def throttle_followers() -> None:
+        while not stopped.is_set():
+            for signum, seconds in (signal.SIGSTOP, 1.8), (signal.SIGCONT, 0.2):
+                for machine in followers:
+                    machine.signal_member(signum)
+                stopped.wait(seconds)
 
-    def relieve() -> None:
-        over.set()
+    def stop_throttling() -> None:
+        stopped.set()
         thread.join()
 
-    thread = threading.Thread(target=starve, daemon=True)
+    thread = threading.Thread(target=throttle_followers, daemon=True)
     thread.start()
-    stage.after.callback(relieve)
-    return Harm(followers, f"slow|overload|{DOWN}", hand=Hand("end the other load", relieve))
+    context.cleanup.callback(stop_throttling)
+    return InjectedFault(
+        followers,
+        f"slow|overload|{DOWN_PATTERN}",
+        manual_fix=ManualFix("end the other load", stop_throttling),
+    )
 
 
-@trouble(UpCluster)
-def lost_port(stage: Stage) -> Harm:
+@register_scenario(KvorumUpCluster)
+def occupy_peer_port(context: ScenarioContext) -> InjectedFault:
     """another program takes a member's port during a restart"""
-    machine = stage.follower
-    stage.cluster.kill(machine, how=signal.SIGTERM)
-    squatter = machine.start("echo $$; exec python -um http.server --directory /run/empty 2380")
-    wait_for(lambda: "Serving" in squatter.output, "other program")
+    machine = context.follower
+    context.cluster.kill(machine, signum=signal.SIGTERM)
+    other_server = machine.start("echo $$; exec python -um http.server --directory /run/empty 2380")
+    wait_for(lambda: "Serving" in other_server.output, "other program")
     machine.start("kvorum up").wait()
-    pid = squatter.output.split()[0]
-    stop = Hand("stop the other program", lambda: machine.start(f"kill {pid}").wait())
-    return Harm([machine], "2380.* in use", hand=stop)
+    pid = other_server.output.split()[0]
+    stop = ManualFix("stop the other program", lambda: machine.start(f"kill {pid}").wait())
+    return InjectedFault([machine], "2380.* in use", manual_fix=stop)
 
 
 # The network
 
 
-def _firewall(*machines: Machine) -> Hand:
-    return Hand("open the firewall", lambda: [one.unblock() for one in machines])
+def _make_firewall_fix(*machines: EmulatedMachine) -> ManualFix:
+    return ManualFix(
+        "open the firewall", lambda: [machine.clear_firewall() for machine in machines]
+    )
 
 
-@trouble(UpCluster, under_load=True)
-def cut_off_follower(stage: Stage) -> Harm:
+@register_scenario(KvorumUpCluster, under_load=True)
+def isolate_follower(context: ScenarioContext) -> InjectedFault:
     """a follower's machine can reach no other one"""
-    machine, others = stage.follower, (stage.leader, stage.other)
-    machine.block(*(f"ip saddr {one.address}" for one in others))
-    return Harm([machine], CUT, hand=_firewall(machine), isolated=machine)
+    machine, others = context.follower, (context.leader, context.other)
+    machine.block_traffic(*(f"ip saddr {other.address}" for other in others))
+    return InjectedFault(
+        [machine], PARTITION_PATTERN, manual_fix=_make_firewall_fix(machine), isolated=machine
+    )
 
 
-@trouble(FlagsCluster)
-def cut_off_leader(stage: Stage) -> Harm:
+@register_scenario(EtcdFlagsCluster)
+def isolate_leader(context: ScenarioContext) -> InjectedFault:
     """a firewall blocks the leader's traffic with its peers, but not with clients"""
-    stage.leader.block("tcp dport 2380", "tcp sport 2380")
-    return Harm([stage.leader], CUT, hand=_firewall(stage.leader))
+    context.leader.block_traffic("tcp dport 2380", "tcp sport 2380")
+    return InjectedFault(
+        [context.leader], PARTITION_PATTERN, manual_fix=_make_firewall_fix(context.leader)
+    )
 
 
-@trouble(FlagsCluster)
-def closed_peer_ports(stage: Stage) -> Harm:
+@register_scenario(EtcdFlagsCluster)
+def block_peer_ports(context: ScenarioContext) -> InjectedFault:
     """a firewall blocks the peer port on all machines"""
-    machines = list(stage.cluster.machines)
-    for one in machines:
-        one.block("tcp dport 2380")
-    return Harm(machines, CUT, writes=False, hand=_firewall(*machines))
+    machines = list(context.cluster.machines)
+    for machine in machines:
+        machine.block_traffic("tcp dport 2380")
+    return InjectedFault(
+        machines, PARTITION_PATTERN, writes_work=False, manual_fix=_make_firewall_fix(*machines)
+    )
 
 
-@trouble(UpCluster)
-def one_way_firewall(stage: Stage) -> Harm:
+@register_scenario(KvorumUpCluster)
+def block_link_one_way(context: ScenarioContext) -> InjectedFault:
     """one follower cannot connect to the other, but the reverse works"""
-    stage.other.block(f"ip saddr {stage.follower.address} tcp dport {{ 2379, 2380 }}")
-    link = f"{stage.follower.name} cannot (reach|connect to) {stage.other.name}"
-    return Harm([stage.follower, stage.other], link, hand=_firewall(stage.other))
+    context.other.block_traffic(f"ip saddr {context.follower.address} tcp dport {{ 2379, 2380 }}")
+    link = f"{context.follower.name} cannot (reach|connect to) {context.other.name}"
+    return InjectedFault(
+        [context.follower, context.other], link, manual_fix=_make_firewall_fix(context.other)
+    )
 
 
-@trouble(FlagsCluster, under_load=True)
-def broken_pair(stage: Stage) -> Harm:
+@register_scenario(EtcdFlagsCluster, under_load=True)
+def cut_leader_follower_link(context: ScenarioContext) -> InjectedFault:
     """the leader and one follower cannot reach each other"""
-    stage.follower.block(f"ip saddr {stage.leader.address}")
-    return Harm([stage.leader, stage.follower], CUT, hand=_firewall(stage.follower))
+    context.follower.block_traffic(f"ip saddr {context.leader.address}")
+    return InjectedFault(
+        [context.leader, context.follower],
+        PARTITION_PATTERN,
+        manual_fix=_make_firewall_fix(context.follower),
+    )
 
 
-@trouble(UpCluster)
-def moved_address(stage: Stage) -> Harm:
+@register_scenario(KvorumUpCluster)
+def change_follower_address(context: ScenarioContext) -> InjectedFault:
     """a machine comes back from a reboot with another address"""
-    machine = stage.follower
-    stage.cluster.kill(machine)
+    machine = context.follower
+    context.cluster.kill(machine)
     net, _, host = machine.address.rpartition(".")
     machine.set_address(f"{net}.{int(host) + 100}")
-    return Harm([machine], f"address|{DOWN}|{CUT}")
+    return InjectedFault([machine], f"address|{DOWN_PATTERN}|{PARTITION_PATTERN}")
 
 
-@trouble(FlagsCluster)
-def flood(stage: Stage) -> Harm:
+@register_scenario(EtcdFlagsCluster)
+def flood_with_reads(context: ScenarioContext) -> InjectedFault:
     """a client reads a value of 1 MB as fast as it can"""
     # A flood stands out from a member's past, so this must not follow a restart too closely.
-    db = stage.cluster.client(stage.follower)
+    db = context.cluster.client(context.follower)
     db.put("/app/config", "x" * 1_000_000)
-    work = stage.after.enter_context(closing(Work(db, lambda db: db.get("/app/config"))))
-    client = f"{stage.cluster.site.net}.254"
-    return Harm([], f"{client} is flooding", hand=Hand("stop the client", work.close))
+    worker = context.cleanup.enter_context(
+        closing(BackgroundWorker(db, lambda db: db.get("/app/config")))
+    )
+    client = f"{context.cluster.network.subnet}.254"
+    return InjectedFault(
+        [], f"{client} is flooding", manual_fix=ManualFix("stop the client", worker.close)
+    )
 
 
 # Clocks and certificates
 
 
-@trouble(FlagsCluster)
-def wrong_clock(stage: Stage) -> Harm:
+@register_scenario(EtcdFlagsCluster)
+def set_clock_ahead(context: ScenarioContext) -> InjectedFault:
     """a follower's clock is 40 s ahead"""
-    stage.follower.set_clock(40)
-    return Harm([stage.follower], "clock is wrong")
+    context.follower.set_clock_offset(40)
+    return InjectedFault([context.follower], "clock is wrong")
 
 
-@trouble(UpCluster)
-def clock_hours_behind(stage: Stage) -> Harm:
+@register_scenario(KvorumUpCluster)
+def set_clock_hours_behind(context: ScenarioContext) -> InjectedFault:
     """a machine reboots with its clock 5 h behind, so no certificate is valid yet"""
-    stage.cluster.kill(stage.follower)
-    stage.follower.set_clock(-5 * 3600)
-    stage.cluster.start(stage.follower)
-    return Harm([stage.follower], "clock is.* wrong", isolated=stage.follower)
+    context.cluster.kill(context.follower)
+    context.follower.set_clock_offset(-5 * 3600)
+    context.cluster.start(context.follower)
+    return InjectedFault([context.follower], "clock is.* wrong", isolated=context.follower)
 
 
-@trouble(UpCluster)
-def expired_certificate(stage: Stage) -> Harm:
+@register_scenario(KvorumUpCluster)
+def expire_certificate(context: ScenarioContext) -> InjectedFault:
     """a follower's certificate expired yesterday"""
-    machine = stage.follower
-    home = Home(str(machine.path(HOME)))
-    end = datetime.now(UTC) - timedelta(days=1)
-    with patch.object(authority, "_lifetime", lambda life: (end - life, end)):
+    machine = context.follower
+    member_dir = MemberDir(str(machine.get_host_path(MEMBER_DIR)))
+    expires_at = datetime.now(UTC) - timedelta(days=1)
+    with patch.object(
+        authority, "_compute_validity_period", lambda validity: (expires_at - validity, expires_at)
+    ):
         hosts = [machine.address, "127.0.0.1", "localhost"]
-        write(home.certificate, authority.issue(authority_of(home), machine.name, hosts))
-    return Harm([machine], "certificate.* expired")
+        write_private_file(
+            member_dir.cert_file,
+            authority.issue_member_certificate(load_ca(member_dir), machine.name, hosts),
+        )
+    return InjectedFault([machine], "certificate.* expired")
 
 
 # Space
 
-_SMALL: Final = {"quota-backend-bytes": 24 << 20}
-_USUAL: Final = {"quota-backend-bytes": 256 << 20}
+_SMALL_QUOTA: Final = {"quota-backend-bytes": 24 << 20}
+_DEFAULT_QUOTA: Final = {"quota-backend-bytes": 256 << 20}
 
 
-@trouble(UpCluster)
-def full_database(stage: Stage) -> Harm:
+@register_scenario(KvorumUpCluster)
+def fill_database(context: ScenarioContext) -> InjectedFault:
     """the history of a few keys fills the quota"""
-    stage.configure(_SMALL, _USUAL)
-    with stage.cluster.client() as db, suppress(Error):
+    context.override_settings(_SMALL_QUOTA, _DEFAULT_QUOTA)
+    with context.cluster.client() as db, suppress(Error):
         for number in range(1000):
             db.put(f"/app/carts/{number % 4}", "x" * 250_000)
-    return Harm([], "database is full", writes=False)
+    return InjectedFault([], "database is full", writes_work=False)
 
 
-@trouble(FlagsCluster)
-def filling_database(stage: Stage) -> Harm:
+@register_scenario(EtcdFlagsCluster)
+def nearly_fill_database(context: ScenarioContext) -> InjectedFault:
     """the history of a few keys fills 85% of the quota"""
-    stage.configure(_SMALL, _USUAL)
-    with stage.cluster.client() as db:
-        while max(one.size for one in db.cluster.status()) < 0.85 * (24 << 20):
+    context.override_settings(_SMALL_QUOTA, _DEFAULT_QUOTA)
+    with context.cluster.client() as db:
+        while max(status.size for status in db.cluster.status()) < 0.85 * (24 << 20):
             db.put("/app/cart", "x" * 250_000)
-    return Harm([], "nearly full|will be full")
+    return InjectedFault([], "nearly full|will be full")
 
 
-def _fill_disk(stage: Stage, machine: Machine) -> Harm:
+def _fill_disk(context: ScenarioContext, machine: EmulatedMachine) -> InjectedFault:
     """Fill a disk with an unrelated file, and write until its member stops."""
-    disk = os.statvfs(machine.path("/var/lib"))
+    disk = os.statvfs(machine.get_host_path("/var/lib"))
     # The disk is made of memory, so it shrinks first.
     size = (disk.f_blocks - disk.f_bfree) * disk.f_frsize + (300 << 20)
     machine.run(f"mount -o remount,size={size} /var/lib && mkdir -p /var/lib/dumps")
     machine.run("fallocate -l 290M /var/lib/dumps/core.1234")
     machine.start("cat /dev/zero >>/var/lib/dumps/core.1234").wait()
-    with stage.cluster.client(stage.other, timeout=2) as db:
+    with context.cluster.client(context.other, timeout=2) as db:
 
-        def stopped() -> bool:
+        def write_and_check_exit() -> bool:
             with suppress(Error):
                 db.put("/app/upload", "x" * 100_000)
-            return not machine.processes()
+            return not machine.list_member_pids()
 
-        wait_for(stopped, "member that stops")
-    free = "rm /var/lib/dumps/core.1234 && mount -o remount,size=1g /var/lib"
-    return Harm([machine], "disk.* full|space", hand=Hand("free space", lambda: machine.run(free)))
+        wait_for(write_and_check_exit, "member that stops")
+    free_command = "rm /var/lib/dumps/core.1234 && mount -o remount,size=1g /var/lib"
+    return InjectedFault(
+        [machine],
+        "disk.* full|space",
+        manual_fix=ManualFix("free space", lambda: machine.run(free_command)),
+    )
 
 
-@trouble(UpCluster)
-def full_disk(stage: Stage) -> Harm:
+@register_scenario(KvorumUpCluster)
+def fill_follower_disk(context: ScenarioContext) -> InjectedFault:
     """a follower's disk fills up"""
-    return _fill_disk(stage, stage.follower)
+    return _fill_disk(context, context.follower)
 
 
-@trouble(FlagsCluster, under_load=True)
-def leaders_full_disk(stage: Stage) -> Harm:
+@register_scenario(EtcdFlagsCluster, under_load=True)
+def fill_leader_disk(context: ScenarioContext) -> InjectedFault:
     """the leader's disk fills up"""
-    return _fill_disk(stage, stage.leader)
+    return _fill_disk(context, context.leader)
 
 
 # Disks and data
 
 
-def _http(machine: Machine, port: int, path: str, body: bytes, *, method: str = "POST") -> bytes:
+def _send_http_request(
+    machine: EmulatedMachine, port: int, path: str, body: bytes, *, method: str = "POST"
+) -> bytes:
     request = Request(f"http://{machine.address}:{port}/{path}", body, method=method)
     with build_opener(ProxyHandler({})).open(request, timeout=30) as response:
         return response.read()
 
 
-@trouble(UpCluster, under_load=True)
-def slow_disk(stage: Stage) -> Harm:
+@register_scenario(KvorumUpCluster, under_load=True)
+def slow_down_disk(context: ScenarioContext) -> InjectedFault:
     """each sync on a follower takes 300 ms"""
-    _http(stage.follower, FAILPOINTS, "walBeforeSync", b"sleep(300)", method="PUT")
-    return Harm([stage.follower], "disk is slow")
+    _send_http_request(
+        context.follower, FAILPOINT_PORT, "walBeforeSync", b"sleep(300)", method="PUT"
+    )
+    return InjectedFault([context.follower], "disk is slow")
 
 
-@trouble(UpCluster)
-def corrupt(stage: Stage) -> Harm:
+@register_scenario(KvorumUpCluster)
+def raise_corrupt_alarm(context: ScenarioContext) -> InjectedFault:
     """the CORRUPT alarm is raised for a follower"""
-    cluster = stage.cluster
-    (member,) = (one for one in cluster.members() if cluster.machine_of(one) is stage.follower)
+    cluster = context.cluster
+    (member,) = (
+        member
+        for member in cluster.list_members()
+        if cluster.find_machine(member) is context.follower
+    )
     with cluster.client() as db:
         request = pb.AlarmRequest(action="ACTIVATE", memberID=member.id, alarm="CORRUPT")
-        db.cluster._ask(methods.ALARM, request)
-    return Harm([stage.follower], "differs|CORRUPT", writes=False)
+        db.cluster._call(methods.ALARM, request)
+    return InjectedFault([context.follower], "differs|CORRUPT", writes_work=False)
 
 
-@trouble(UpCluster)
-def erased_data(stage: Stage) -> Harm:
+@register_scenario(KvorumUpCluster)
+def delete_data_dir(context: ScenarioContext) -> InjectedFault:
     """somebody deletes a follower's data directory"""
-    stage.cluster.kill(stage.follower)
-    stage.follower.run(f"rm -r {stage.cluster.data}")
+    context.cluster.kill(context.follower)
+    context.follower.run(f"rm -r {context.cluster.data_dir}")
     # Only the machine itself can know, so the advice comes from `kvorum up`.
-    advice = stage.follower.start("kvorum up").wait().output
+    advice = context.follower.start("kvorum up").wait().output
     assert "`kvorumctl member token`" in advice, advice
 
-    def join() -> None:
-        token = stage.leader.run("kvorumctl member token").split()[-1]
-        joined = stage.follower.start(f"kvorum up --join {token}")
-        wait_for(lambda: joined.code is not None or "is ready" in joined.output, "new member")
+    def rejoin_cluster() -> None:
+        token = context.leader.run("kvorumctl member token").split()[-1]
+        joined = context.follower.start(f"kvorum up --join {token}")
+        wait_for(lambda: joined.exit_code is not None or "is ready" in joined.output, "new member")
 
-    return Harm([stage.follower], DOWN, hand=Hand("join again, as `kvorum up` says", join))
+    return InjectedFault(
+        [context.follower],
+        DOWN_PATTERN,
+        manual_fix=ManualFix("join again, as `kvorum up` says", rejoin_cluster),
+    )
 
 
-@trouble(UpCluster)
-def lost_machine(stage: Stage) -> Harm:
+@register_scenario(KvorumUpCluster)
+def destroy_leader_machine(context: ScenarioContext) -> InjectedFault:
     """the leader's machine is destroyed"""
-    stage.cluster.scrap(stage.leader)
-    return Harm([stage.leader], f"{DOWN}|{CUT}", lost=stage.leader, condition="permanently lost")
+    context.cluster.destroy_machine(context.leader)
+    return InjectedFault(
+        [context.leader],
+        f"{DOWN_PATTERN}|{PARTITION_PATTERN}",
+        lost=context.leader,
+        condition="permanently lost",
+    )
 
 
-@trouble(FlagsCluster)
-def damaged_log(stage: Stage) -> Harm:
+@register_scenario(EtcdFlagsCluster)
+def corrupt_wal(context: ScenarioContext) -> InjectedFault:
     """a bit flips in one member's log, which stops it while another member is down"""
-    machine = stage.follower
-    with stage.cluster.client(machine) as db:
+    machine = context.follower
+    with context.cluster.client(machine) as db:
         for number in range(20):
             db.put(f"/app/orders/{number}", "x" * 100)
-    stage.cluster.kill(machine, stage.other)
-    log = LogFile(max(machine.path(stage.cluster.data).rglob("*.wal")), new_random())
-    log.flip(log.entries()[-10].end - 16)
-    stage.cluster.start(machine)
-    wait_for(lambda: machine.start("systemctl is-active kvorum").wait().code != 0, "member's exit")
-    return Harm([machine, stage.other], f"damaged|{DOWN}", writes=False)
+    context.cluster.kill(machine, context.other)
+    log = WalSegmentEditor(
+        max(machine.get_host_path(context.cluster.data_dir).rglob("*.wal")), make_rng()
+    )
+    log.flip_bit(log.get_entry_frames()[-10].end - 16)
+    context.cluster.start(machine)
+    wait_for(
+        lambda: machine.start("systemctl is-active kvorum").wait().exit_code != 0, "member's exit"
+    )
+    return InjectedFault([machine, context.other], f"damaged|{DOWN_PATTERN}", writes_work=False)
 
 
-@trouble(FlagsCluster)
-def damaged_backup(stage: Stage) -> Harm:
+@register_scenario(EtcdFlagsCluster)
+def corrupt_backups(context: ScenarioContext) -> InjectedFault:
     """the backups in the archive are damaged, and a test finds that"""
-    cluster = stage.cluster
-    assert isinstance(cluster, FlagsCluster)
-    stage.leader.run("kvorumctl backup now")
+    cluster = context.cluster
+    assert isinstance(cluster, EtcdFlagsCluster)
+    context.leader.run("kvorumctl backup now")
     for path in cluster.archive.glob("*/*/full/*"):
         content = bytearray(path.read_bytes())
         content[len(content) // 2] ^= 1
         path.write_bytes(content)
-    stage.leader.start("kvorumctl backup test").wait()
-    return Harm([], "backup cannot be restored")
+    context.leader.start("kvorumctl backup test").wait()
+    return InjectedFault([], "backup cannot be restored")
 
 
-@trouble(FlagsCluster)
-def damaged_values(stage: Stage) -> Harm:
+@register_scenario(EtcdFlagsCluster)
+def corrupt_stored_values(context: ScenarioContext) -> InjectedFault:
     """a follower's disk has changed values in its database"""
-    machine, value = stage.follower, b"precious" * 20
-    with stage.cluster.client(machine) as db:
+    machine, value = context.follower, b"precious" * 20
+    with context.cluster.client(machine) as db:
         db.put("/app/precious", value)
         db.get("/app/precious")
         db.cluster.compact(db.put("/app/later", ""))
-    stage.cluster.kill(machine, how=signal.SIGTERM)
-    (path,) = machine.path(stage.cluster.data).rglob("kvorum.mdb")
+    context.cluster.kill(machine, signum=signal.SIGTERM)
+    (path,) = machine.get_host_path(context.cluster.data_dir).rglob("kvorum.mdb")
     path.write_bytes(path.read_bytes().replace(value, b"!" + value[1:]))
-    stage.cluster.start(machine)
-    with stage.cluster.client(machine) as db:
+    context.cluster.start(machine)
+    with context.cluster.client(machine) as db:
         assert db.get("/app/precious", default="").raw == value
-    return Harm([machine], "damage")
+    return InjectedFault([machine], "damage")
 
 
 # People and their programs
 
 
-@trouble(FlagsCluster)
-def learner_left_over(stage: Stage) -> Harm:
+@register_scenario(EtcdFlagsCluster)
+def add_unstarted_learner(context: ScenarioContext) -> InjectedFault:
     """a learner was added, but never started"""
-    url = f"http://{stage.cluster.site.net}.99:2380"
-    with stage.cluster.client() as db:
+    url = f"http://{context.cluster.network.subnet}.99:2380"
+    with context.cluster.client() as db:
 
-        def added() -> bool:
+        def try_add_learner() -> bool:
             with suppress(Error):  # "unhealthy cluster", for 5 s after a member has started
                 return bool(db.cluster.add_member(url, learner=True))
             return False
 
-        wait_for(added, "new learner", every=0.25)
-    return Harm([], "never (been )?started|learner", condition="by mistake")
+        wait_for(try_add_learner, "new learner", interval=0.25)
+    return InjectedFault([], "never (been )?started|learner", condition="by mistake")

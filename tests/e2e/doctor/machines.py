@@ -22,12 +22,12 @@ from pathlib import Path
 from time import monotonic
 from typing import Final
 
-HERE: Final = Path(__file__).parent
-FAILPOINTS: Final = 22381
+TEST_DIR: Final = Path(__file__).parent
+FAILPOINT_PORT: Final = 22381
 """The port on which members accept failpoints."""
 
-_NAMESPACES: Final = ("--net", "--mount", "--uts", "--pid", "--cgroup")
-_BOOT: Final = """
+_NAMESPACE_FLAGS: Final = ("--net", "--mount", "--uts", "--pid", "--cgroup")
+_BOOT_SCRIPT: Final = """
 hostname {name}
 mount -t tmpfs -o size=1g disk /var/lib
 mount -t tmpfs run /run
@@ -44,129 +44,139 @@ exec env --ignore-signal=CHLD cat
 """
 """There is no name server. Process 1 reaps orphans by ignoring SIGCHLD, and exits when its
 input is closed."""
-_numbers = itertools.count()
+_network_serials = itertools.count()
 
 
-class Command:
+class TerminalCommand:
     """A shell command in a terminal of its own."""
 
-    def __init__(self, machine: Machine, line: str) -> None:
+    def __init__(self, machine: EmulatedMachine, line: str) -> None:
         self.line = line
         self._output = bytearray()
-        self._began = monotonic()
+        self._started_at = monotonic()
         self.seconds = 0.0
         """How long it ran. Known once it has exited."""
-        self._keyboard, terminal = os.openpty()
+        self._master_fd, terminal_fd = os.openpty()
         # With `exit`, the shell stays. Otherwise nsenter would stop when a member is frozen.
         self._process = subprocess.Popen(
-            machine.inside("bash", "-c", f"{line}\nexit"),
-            stdin=terminal,
-            stdout=terminal,
-            stderr=terminal,
+            machine.wrap_command("bash", "-c", f"{line}\nexit"),
+            stdin=terminal_fd,
+            stdout=terminal_fd,
+            stderr=terminal_fd,
             start_new_session=True,
         )
-        os.close(terminal)
-        self._reader = threading.Thread(target=self._read, daemon=True)
+        os.close(terminal_fd)
+        self._reader = threading.Thread(target=self._read_output, daemon=True)
         self._reader.start()
 
-    def _read(self) -> None:
+    def _read_output(self) -> None:
         with suppress(OSError):  # EIO, once all processes have closed the terminal
-            while data := os.read(self._keyboard, 1 << 16):
+            while data := os.read(self._master_fd, 1 << 16):
                 self._output += data
         self._process.wait()
-        self.seconds = monotonic() - self._began
-        os.close(self._keyboard)
+        self.seconds = monotonic() - self._started_at
+        os.close(self._master_fd)
 
     @property
     def output(self) -> str:
         return self._output.decode(errors="replace").replace("\r\n", "\n").replace("\xa0", " ")
 
     @property
-    def code(self) -> int | None:
+    def exit_code(self) -> int | None:
         """The exit code, or None while it runs."""
         return None if self._reader.is_alive() else self._process.returncode
 
-    def type(self, text: str) -> None:
-        os.write(self._keyboard, text.encode())
+    def send_input(self, text: str) -> None:
+        os.write(self._master_fd, text.encode())
 
-    def wait(self, timeout: float = 90.0) -> Command:
+    def wait(self, timeout: float = 90.0) -> TerminalCommand:
         self._reader.join(timeout)
-        assert self.code is not None, f"`{self.line}` is still running:\n{self.output}"
+        assert self.exit_code is not None, f"`{self.line}` is still running:\n{self.output}"
         return self
 
 
-class Machine:
+class EmulatedMachine:
     """A running machine, without any software started on it."""
 
     def __init__(self, name: str, environment: dict[str, str]) -> None:
         self.name = name
         self.address = ""
-        self.commands: list[Command] = []
+        self.commands: list[TerminalCommand] = []
         self.environment = dict(environment)
-        boot = ["sh", "-ec", _BOOT.format(name=name)]
-        self._power = subprocess.Popen(
-            ["unshare", *_NAMESPACES, "--fork", "--kill-child", "--mount-proc", *boot],
+        boot = ["sh", "-ec", _BOOT_SCRIPT.format(name=name)]
+        self._unshare_process = subprocess.Popen(
+            ["unshare", *_NAMESPACE_FLAGS, "--fork", "--kill-child", "--mount-proc", *boot],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             start_new_session=True,
         )
-        assert self._power.stdout is not None
-        if self._power.stdout.readline() != b"booted\n":
+        assert self._unshare_process.stdout is not None
+        if self._unshare_process.stdout.readline() != b"booted\n":
             self.power_off()
             raise OSError("cannot create namespaces")
-        (self.pid,) = _children(self._power.pid)
+        (self.pid,) = _list_child_pids(self._unshare_process.pid)
 
     def __repr__(self) -> str:
         return self.name
 
-    def inside(self, *words: str) -> list[str]:
+    def wrap_command(self, *args: str) -> list[str]:
         """Return the command that runs another one on this machine."""
         variables = [f"{name}={value}" for name, value in self.environment.items()]
-        return ["nsenter", f"--target={self.pid}", *_NAMESPACES, "env", "-i", *variables, *words]
+        return [
+            "nsenter",
+            f"--target={self.pid}",
+            *_NAMESPACE_FLAGS,
+            "env",
+            "-i",
+            *variables,
+            *args,
+        ]
 
-    def start(self, line: str) -> Command:
+    def start(self, line: str) -> TerminalCommand:
         """Type a command into a new terminal."""
-        self.commands.append(Command(self, line))
+        self.commands.append(TerminalCommand(self, line))
         return self.commands[-1]
 
     def run(self, line: str) -> str:
         """Run a command that must succeed, and return its output."""
-        done = self.start(line).wait()
-        assert done.code == 0, f"{self.name}: `{line}` exited with {done.code}:\n{done.output}"
-        return done.output
+        command = self.start(line).wait()
+        assert command.exit_code == 0, (
+            f"{self.name}: `{line}` exited with {command.exit_code}:\n{command.output}"
+        )
+        return command.output
 
-    def path(self, path: str) -> Path:
+    def get_host_path(self, path: str) -> Path:
         """Return where the test finds one of this machine's files."""
         return Path(f"/proc/{self.pid}/root{path}")
 
-    def processes(self) -> list[int]:
+    def list_member_pids(self) -> list[int]:
         """Return the IDs of the member's processes, as the test sees them."""
-        own = os.readlink(f"/proc/{self.pid}/ns/pid")
-        found = []
-        for folder in Path("/proc").glob("[0-9]*"):
+        namespace = os.readlink(f"/proc/{self.pid}/ns/pid")
+        pids = []
+        for proc_dir in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):
-                if os.readlink(folder / "ns/pid") == own and _is_member(folder):
-                    found.append(int(folder.name))
-        return found
+                if os.readlink(proc_dir / "ns/pid") == namespace and _is_member_process(proc_dir):
+                    pids.append(int(proc_dir.name))
+        return pids
 
-    def signal(self, number: signal.Signals) -> None:
+    def signal_member(self, signum: signal.Signals) -> None:
         """Send a signal to all of the member's processes."""
-        for pid in self.processes():
+        for pid in self.list_member_pids():
             with suppress(ProcessLookupError):
-                os.kill(pid, number)
+                os.kill(pid, signum)
 
-    def set_clock(self, offset: int) -> None:
+    def set_clock_offset(self, offset: int) -> None:
         """Put the clock this many seconds ahead."""
-        with self.path("/run/clock").open("r+b") as file:
+        with self.get_host_path("/run/clock").open("r+b") as file:
             file.write(struct.pack("q", offset))
 
-    def block(self, *matches: str) -> None:
+    def block_traffic(self, *matches: str) -> None:
         """Make the firewall drop incoming packets that fit one of these nftables expressions."""
         rules = "".join(f"{match} drop; " for match in matches)
         chain = f"chain input {{ type filter hook input priority 0; iif lo accept; {rules}}}"
         self.run(f"nft 'table inet filter {{ {chain}; }}'")
 
-    def unblock(self) -> None:
+    def clear_firewall(self) -> None:
         self.run("nft flush ruleset")
 
     def set_address(self, address: str) -> None:
@@ -180,88 +190,90 @@ class Machine:
     def power_off(self) -> None:
         """End all processes, and discard the disk."""
         # Closing sockets keep the network namespace alive, and it would refuse connections.
-        if self.address and self._power.poll() is None:
+        if self.address and self._unshare_process.poll() is None:
             self.start("ip link set eth0 down").wait()
-        self._power.communicate()
+        self._unshare_process.communicate()
 
 
-def _children(pid: int) -> list[int]:
-    found = subprocess.run(["pgrep", "-P", str(pid)], capture_output=True, check=True)
-    return [int(word) for word in found.stdout.split()]
+def _list_child_pids(pid: int) -> list[int]:
+    result = subprocess.run(["pgrep", "-P", str(pid)], capture_output=True, check=True)
+    return [int(child) for child in result.stdout.split()]
 
 
-def _is_member(process: Path) -> bool:
-    program, *words = (process / "cmdline").read_text().split("\0")
-    if not Path(program).name.startswith(("python", "kvorum")):
+def _is_member_process(proc_dir: Path) -> bool:
+    executable, *args = (proc_dir / "cmdline").read_text().split("\0")
+    if not Path(executable).name.startswith(("python", "kvorum")):
         return False
     return any(
-        Path(word).name.partition(" ")[0] == "kvorum" or word.startswith("kvorum.")
-        for word in (program, *words[:2])
+        Path(arg).name.partition(" ")[0] == "kvorum" or arg.startswith("kvorum.")
+        for arg in (executable, *args[:2])
     )
 
 
-class Site:
+class EmulatedNetwork:
     """Machines on one switch. The test is connected to it, too, as the host ``.254``."""
 
-    def __init__(self, folder: Path) -> None:
-        folder.mkdir(parents=True, exist_ok=True)
-        clock = folder / "clock.so"
-        subprocess.run(["cc", "-shared", "-fPIC", "-o", clock, HERE / "clock.c"], check=True)
-        stand_ins = shutil.copytree(HERE / "bin", folder / "bin")
-        kept = {name: os.environ[name] for name in ("KVORUM_PLAIN",) if name in os.environ}
-        serial = next(_numbers)
-        own = f"kvs{os.getpid()}.{serial}"
-        self._environment = kept | {
-            "SLICE": f"/run/cgroup/{own}.slice",
-            "PATH": f"{stand_ins}:{Path(sys.executable).parent}:{os.environ['PATH']}",
+    def __init__(self, directory: Path) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
+        clock = directory / "clock.so"
+        subprocess.run(["cc", "-shared", "-fPIC", "-o", clock, TEST_DIR / "clock.c"], check=True)
+        fake_bin = shutil.copytree(TEST_DIR / "bin", directory / "bin")
+        inherited = {name: os.environ[name] for name in ("KVORUM_PLAIN",) if name in os.environ}
+        serial = next(_network_serials)
+        interface = f"kvs{os.getpid()}.{serial}"
+        self._environment = inherited | {
+            "SLICE": f"/run/cgroup/{interface}.slice",
+            "PATH": f"{fake_bin}:{Path(sys.executable).parent}:{os.environ['PATH']}",
             "HOME": "/run",
             "LANG": "C.UTF-8",
             "TERM": "dumb",
             "LD_PRELOAD": str(clock),
-            "GOFAIL_HTTP": f"0.0.0.0:{FAILPOINTS}",
+            "GOFAIL_HTTP": f"0.0.0.0:{FAILPOINT_PORT}",
         }
         # Tests that run at the same time almost always get different networks.
         number = (os.getpid() * 5 + serial) % 0x3F00
-        self.net = f"10.{64 + (number >> 8)}.{number & 0xFF}"
-        self._made: list[Machine] = []
-        self._switch = Machine("switch", self._environment)
+        self.subnet = f"10.{64 + (number >> 8)}.{number & 0xFF}"
+        self._machines: list[EmulatedMachine] = []
+        self._switch = EmulatedMachine("switch", self._environment)
         self._switch.run("ip link add switch type bridge && ip link set switch up")
-        _ip(f"link add {own} type veth peer name test netns {self._switch.pid}")
-        _ip(f"addr add {self.net}.254/24 dev {own}")
-        _ip(f"link set {own} up")
+        _run_ip(f"link add {interface} type veth peer name test netns {self._switch.pid}")
+        _run_ip(f"addr add {self.subnet}.254/24 dev {interface}")
+        _run_ip(f"link set {interface} up")
         self._switch.run("ip link set test master switch up")
 
-    def boot(self) -> Machine:
+    def boot_machine(self) -> EmulatedMachine:
         """Return a new machine. They are named n1, n2 and so on."""
-        number = len(self._made) + 1
-        made = Machine(f"n{number}", self._environment)
-        self._made.append(made)
-        ends = f"eth0 netns {made.pid} type veth peer name {made.name} netns {self._switch.pid}"
-        _ip(f"link add {ends}")
-        self._switch.run(f"ip link set {made.name} master switch up")
-        made.set_address(f"{self.net}.{number}")
-        return made
+        number = len(self._machines) + 1
+        machine = EmulatedMachine(f"n{number}", self._environment)
+        self._machines.append(machine)
+        veth_pair = (
+            f"eth0 netns {machine.pid} type veth peer name {machine.name} netns {self._switch.pid}"
+        )
+        _run_ip(f"link add {veth_pair}")
+        self._switch.run(f"ip link set {machine.name} master switch up")
+        machine.set_address(f"{self.subnet}.{number}")
+        return machine
 
     def close(self) -> None:
-        for machine in self._made:
+        for machine in self._machines:
             with suppress(ValueError):  # it is off already
                 machine.power_off()
         self._switch.start('rmdir "$SLICE"/*.service "$SLICE"').wait()
         self._switch.power_off()
 
 
-def _ip(words: str) -> None:
-    subprocess.run(["ip", *words.split()], check=True, timeout=30)
+def _run_ip(args: str) -> None:
+    subprocess.run(["ip", *args.split()], check=True, timeout=30)
 
 
 @functools.cache
-def why_not() -> str:
+def get_skip_reason() -> str:
     """Return why there can be no such machines here, or an empty string."""
-    for program in ("cc", "ip", "nft", "nsenter", "pgrep", "unshare"):
-        if shutil.which(program) is None:
-            return f"no machines of namespaces: {program} is missing"
+    for executable in ("cc", "ip", "nft", "nsenter", "pgrep", "unshare"):
+        if shutil.which(executable) is None:
+            return f"no machines of namespaces: {executable} is missing"
     try:
-        Machine("probe", {}).power_off()
+        EmulatedMachine("probe", {}).power_off()
     except OSError as error:
         return f"no machines of namespaces: {error}"
     return ""

@@ -11,40 +11,40 @@ from typing import Final, NamedTuple
 
 from kvorum import Client
 from kvorum.client.errors import Error
-from tests.e2e.doctor.clusters import Cluster
-from tests.e2e.doctor.machines import Machine
+from tests.e2e.doctor.clusters import MachineCluster
+from tests.e2e.doctor.machines import EmulatedMachine
 from tests.harness.wait import wait_for
 
-TIMEOUT: Final = 3.0
+REQUEST_TIMEOUT_SECONDS: Final = 3.0
 """Seconds after which a request counts as failed."""
 
 
-class Work:
-    """Repeats a step in a thread, whatever its outcome, with a ``pause`` in seconds."""
+class BackgroundWorker:
+    """Repeats a step in a thread, whatever its outcome, with a ``interval`` in seconds."""
 
-    def __init__(self, db: Client, step: Callable[[Client], object], pause: float = 0.0) -> None:
-        self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._run, args=(db, step, pause), daemon=True)
+    def __init__(self, db: Client, step: Callable[[Client], object], interval: float = 0.0) -> None:
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._run, args=(db, step, interval), daemon=True)
         self._thread.start()
 
-    def _run(self, db: Client, step: Callable[[Client], object], pause: float) -> None:
+    def _run(self, db: Client, step: Callable[[Client], object], interval: float) -> None:
         with db:
-            while not self._ended.wait(pause):
+            while not self._stopped.wait(interval):
                 with suppress(Error):
                     step(db)
 
     def close(self) -> None:
         """End after the current step, without waiting for it."""
-        self._ended.set()
+        self._stopped.set()
 
 
-def load(cluster: Cluster) -> list[Work]:
+def start_background_load(cluster: MachineCluster) -> list[BackgroundWorker]:
     """Start applications that send about 200 requests per second. They also delete many keys at
     once, take locks and write large values, none of which is a problem."""
-    numbers = count()
+    counter = count()
 
-    def step(db: Client) -> None:
-        number = next(numbers)
+    def send_requests(db: Client) -> None:
+        number = next(counter)
         db.put(f"/prod/{number % 50}", "x" * 256)
         db.get(f"/prod/{number % 50}")
         if number % 200 == 199:
@@ -53,49 +53,64 @@ def load(cluster: Cluster) -> list[Work]:
         if number == 100:
             db.put("/app/sessions/1", "x" * 1_400_000)
 
-    return [Work(cluster.client(one, timeout=TIMEOUT), step, 0.025) for one in cluster.machines]
+    return [
+        BackgroundWorker(
+            cluster.client(machine, timeout=REQUEST_TIMEOUT_SECONDS), send_requests, 0.025
+        )
+        for machine in cluster.machines
+    ]
 
 
-class Attempt(NamedTuple):
+class WriteAttempt(NamedTuple):
     """A write, followed by a read of the same key."""
 
-    machine: Machine
-    began: float
-    worked: bool
+    machine: EmulatedMachine
+    started_at: float
+    succeeded: bool
 
 
-class Witness:
+class AvailabilityOracle:
     """Writes and reads through each member, five times a second."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._attempts: list[Attempt] = []
+    def __init__(self, cluster: MachineCluster) -> None:
+        self._attempts: list[WriteAttempt] = []
         self._machines = list(cluster.machines)
-        self._work = [
-            Work(cluster.client(one, timeout=TIMEOUT), lambda db, one=one: self._try(db, one), 0.2)
-            for one in self._machines
+        self._workers = [
+            BackgroundWorker(
+                cluster.client(machine, timeout=REQUEST_TIMEOUT_SECONDS),
+                lambda db, machine=machine: self._probe_member(db, machine),
+                0.2,
+            )
+            for machine in self._machines
         ]
 
-    def _try(self, db: Client, machine: Machine) -> None:
-        began, worked = monotonic(), False
+    def _probe_member(self, db: Client, machine: EmulatedMachine) -> None:
+        started_at, succeeded = monotonic(), False
         try:
-            db.put(f"/witness/{machine.name}", str(began))
-            worked = db.get(f"/witness/{machine.name}", default="").raw == str(began).encode()
+            db.put(f"/witness/{machine.name}", str(started_at))
+            succeeded = (
+                db.get(f"/witness/{machine.name}", default="").raw == str(started_at).encode()
+            )
         finally:
-            self._attempts.append(Attempt(machine, began, worked))
+            self._attempts.append(WriteAttempt(machine, started_at, succeeded))
 
-    def writes_work(self, since: float, through: list[Machine] | None = None) -> bool:
+    def can_write(self, since: float, through: list[EmulatedMachine] | None = None) -> bool:
         """Whether an attempt that began after ``since`` has worked, through any member or through
         one of these. If not, this first waits for a failure through each of them."""
         machines = through or self._machines
 
-        def outcome() -> list[bool] | None:
-            seen = [one for one in self._attempts if one.began >= since and one.machine in machines]
-            if any(one.worked for one in seen):
+        def get_outcome() -> list[bool] | None:
+            attempts = [
+                attempt
+                for attempt in self._attempts
+                if attempt.started_at >= since and attempt.machine in machines
+            ]
+            if any(attempt.succeeded for attempt in attempts):
                 return [True]
-            return [False] if {one.machine for one in seen} == set(machines) else None
+            return [False] if {attempt.machine for attempt in attempts} == set(machines) else None
 
-        return wait_for(outcome, "outcome of a write")[0]
+        return wait_for(get_outcome, "outcome of a write")[0]
 
     def close(self) -> None:
-        for work in self._work:
-            work.close()
+        for worker in self._workers:
+            worker.close()

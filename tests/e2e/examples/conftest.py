@@ -9,30 +9,30 @@ from functools import partial
 import pytest
 
 from kvorum import Client
-from tests.harness.member import Member
-from tests.harness.programs import Program
-from tests.harness.stores import store_factory, store_of_ours  # noqa: F401 - fixtures
+from tests.harness.member import MemberProcess
+from tests.harness.programs import ExampleProcess
+from tests.harness.stores import shared_server_factory, shared_server_kvorum  # noqa: F401 - fixtures
 
-Run = Callable[..., Program]
+ExampleRunner = Callable[..., ExampleProcess]
 
 
 @pytest.fixture
-def store(store_of_ours: Member) -> Member:  # noqa: F811
+def store(shared_server_kvorum: MemberProcess) -> MemberProcess:  # noqa: F811
     """One kind of server. What the programs ask for is tried on each kind by the tests of the
     client and its recipes."""
-    return store_of_ours
+    return shared_server_kvorum
 
 
 @pytest.fixture
-def db(store: Member) -> Iterator[Client]:
+def db(store: MemberProcess) -> Iterator[Client]:
     with Client(store.endpoint, timeout=30) as client:  # the machine may be busy
         client.delete(start="", end=None)
         yield client
 
 
 @pytest.fixture
-def run(store: Member, db: Client) -> Iterator[Run]:
+def run_example(store: MemberProcess, db: Client) -> Iterator[ExampleRunner]:
     """Start a program of ``examples/``; it ends with the test."""
     with ExitStack() as stack:
-        start = partial(Program, endpoint=store.endpoint)
+        start = partial(ExampleProcess, endpoint=store.endpoint)
         yield lambda *arguments, **env: stack.enter_context(start(*arguments, **env))

@@ -19,16 +19,16 @@ from kvorum import (
     Put,
     Transaction,
 )
-from kvorum import Clinet as Misspelt  # type: ignore[attr-defined]
+from kvorum import Clinet as Misspelled  # type: ignore[attr-defined]
 from kvorum.recipes import AsyncQueue, Barrier, Queue
 
-misspelt: object = Misspelt  # pyright: ignore[reportUnknownVariableType]
+misspelled: object = Misspelled  # pyright: ignore[reportUnknownVariableType]
 
 
 # --- one key or several -------------------------------------------------------------------------
 
 
-def keys(db: Client) -> None:
+def check_key_arguments(db: Client) -> None:
     db.get()  # type: ignore[call-overload]
     db.get(prefix="a")  # type: ignore[call-overload]
     db.range("a")  # type: ignore[call-overload]
@@ -46,7 +46,7 @@ def keys(db: Client) -> None:
 # --- what may be missing ------------------------------------------------------------------------
 
 
-def missing(db: Client) -> None:
+def check_optional_results(db: Client) -> None:
     print(db.get("a").text)  # type: ignore[union-attr]
     db.commit(Put("a", "b"), when=db.get("a"))  # type: ignore[arg-type]
     for change in db.watch("a"):
@@ -55,7 +55,7 @@ def missing(db: Client) -> None:
         print(leader.text)  # type: ignore[union-attr]
 
 
-def found(db: Client) -> str:
+def check_get_with_default(db: Client) -> str:
     """With a default there is always something."""
     return db.get("a", default="").text
 
@@ -63,7 +63,7 @@ def found(db: Client) -> str:
 # --- what is written ----------------------------------------------------------------------------
 
 
-def values(db: Client, entry: Entry) -> None:
+def check_write_arguments(db: Client, entry: Entry) -> None:
     db.put("a")  # type: ignore[call-arg]
     db.put("a", 1)  # type: ignore[arg-type]
     db.put("a", "b", ttl=0.5)  # type: ignore[arg-type]
@@ -71,14 +71,14 @@ def values(db: Client, entry: Entry) -> None:
     db.put_many(["a", "b"])  # type: ignore[list-item]
     db.put_many({"a": 1})  # type: ignore[arg-type]
     entry.value = b""  # type: ignore[misc]
-    with db.mirror() as copy:
-        copy["a"] = entry  # type: ignore[index]
+    with db.mirror() as mirror:
+        mirror["a"] = entry  # type: ignore[index]
 
 
 # --- conditions and steps -----------------------------------------------------------------------
 
 
-def conditions(db: Client, key: Key) -> None:
+def check_txn_conditions(db: Client, key: Key) -> None:
     db.commit(Put("a", "b"), when=key.version == "1")  # type: ignore[arg-type]
     db.commit(Put("a", "b"), when=key.value > 1)  # type: ignore[operator]
     db.commit(Put("a", "b"), when=key.value)  # type: ignore[arg-type]
@@ -88,7 +88,7 @@ def conditions(db: Client, key: Key) -> None:
     db.commit(Put("a", "b"), otherwise="a")  # type: ignore[arg-type]
 
 
-def truth(key: Key) -> None:
+def check_condition_is_not_bool(key: Key) -> None:
     """Only the server knows it. To mypy, whatever follows cannot be reached, which is no error."""
     if key.missing:  # pyright: ignore[reportGeneralTypeIssues]
         print("never")
@@ -97,36 +97,36 @@ def truth(key: Key) -> None:
 # --- functions for `transact` -------------------------------------------------------------------
 
 
-def add(tx: Transaction, key: str, amount: int) -> int:
+def add_to_key(tx: Transaction, key: str, amount: int) -> int:
     total = int(tx.get(key, default="0").text) + amount
     tx.put(key, str(total))
     return total
 
 
-async def add_async(tx: AsyncTransaction, key: str, amount: int) -> int:
+async def add_to_key_async(tx: AsyncTransaction, key: str, amount: int) -> int:
     total = int((await tx.get(key, default="0")).text) + amount
     tx.put(key, str(total))
     return total
 
 
-def functions(db: Client) -> None:
-    total: int = db.transact(add, "a", 1)
-    text: str = db.transact(add, "a", 1)  # type: ignore[assignment]
-    db.transact(add, "a", "1")  # type: ignore[arg-type]
-    db.transact(add, "a")  # type: ignore[call-arg]
-    db.transact(add, "a", amuont=1)  # type: ignore[call-arg]
-    db.transact(add_async, "a", 1)  # type: ignore[arg-type,unused-coroutine]
+def check_transact_signatures(db: Client) -> None:
+    total: int = db.transact(add_to_key, "a", 1)
+    text: str = db.transact(add_to_key, "a", 1)  # type: ignore[assignment]
+    db.transact(add_to_key, "a", "1")  # type: ignore[arg-type]
+    db.transact(add_to_key, "a")  # type: ignore[call-arg]
+    db.transact(add_to_key, "a", amuont=1)  # type: ignore[call-arg]
+    db.transact(add_to_key_async, "a", 1)  # type: ignore[arg-type,unused-coroutine]
     print(total, text)
 
 
 # --- the two forms ------------------------------------------------------------------------------
 
 
-async def forms(db: AsyncClient, blocking: Client) -> None:
+async def check_async_blocking_mixups(db: AsyncClient, blocking: Client) -> None:
     db.put("a", "b")  # type: ignore[unused-coroutine]
     print(db.get("a", default="").text)  # type: ignore[attr-defined]
-    await db.transact(add, "a", 1)  # type: ignore[arg-type]
-    total: int = await db.transact(add_async, "a", 1)
+    await db.transact(add_to_key, "a", 1)  # type: ignore[arg-type]
+    total: int = await db.transact(add_to_key_async, "a", 1)
     await blocking.put("a", "b")  # type: ignore[misc]
     await db.range()  # type: ignore[misc]
     for _ in db.range():  # type: ignore[attr-defined]
@@ -140,16 +140,16 @@ async def forms(db: AsyncClient, blocking: Client) -> None:
 # --- what is held, and who may do what ----------------------------------------------------------
 
 
-def held(db: Client) -> None:
+def check_lock_types(db: Client) -> None:
     lock = db.lock("a")
     db.put("a", "b", lease=lock)  # type: ignore[arg-type]
-    with lock as place:
-        db.put("a", "b", lease=place)
-        place.held = True  # type: ignore[misc]
+    with lock as handle:
+        db.put("a", "b", lease=handle)
+        handle.held = True  # type: ignore[misc]
     db.lock("a", 5)  # type: ignore[call-arg]
 
 
-def settings(db: Client) -> None:
+def check_client_and_auth_arguments(db: Client) -> None:
     Client(2379)  # type: ignore[arg-type]
     Client("127.0.0.1", port=2379)  # type: ignore[call-arg]
     db.auth.grant_permission("role", "rw", "a")  # type: ignore[call-overload]
@@ -159,9 +159,9 @@ def settings(db: Client) -> None:
 # --- recipes ------------------------------------------------------------------------------------
 
 
-def recipes(db: Client, other: AsyncClient) -> None:
+def check_recipe_types(db: Client, async_db: AsyncClient) -> None:
     Barrier(db, "a")  # type: ignore[call-arg]
-    Queue(other, "a")  # type: ignore[arg-type]
+    Queue(async_db, "a")  # type: ignore[arg-type]
     AsyncQueue(db, "a")  # type: ignore[arg-type]
     Queue(db, "a").put(1)  # type: ignore[arg-type]
     with Queue(db, "a").take() as job:
@@ -176,7 +176,7 @@ class User:
     name: str
 
 
-def models(db: Client) -> None:
+def check_typed_client(db: Client) -> None:
     users = db.typed(User)
     users.put("ada", User("Ada"))
     users.put("ada", 1)  # type: ignore[arg-type]
@@ -187,17 +187,17 @@ def models(db: Client) -> None:
     print(db.get("ada", default="").value.name)  # type: ignore[attr-defined]
     for change in users.watch():
         print(change.entry and change.entry.value.name)
-    with users.mirror() as copy:
-        print(copy["ada"].value.name)
-    found = users.commit(Put("ada", User("Ada")), Get("bob"), when=Key("ada").missing).found
-    print(found["bob"].value.name)
+    with users.mirror() as mirror:
+        print(mirror["ada"].value.name)
+    entries = users.commit(Put("ada", User("Ada")), Get("bob"), when=Key("ada").missing).found
+    print(entries["bob"].value.name)
     users.commit(Put("ada", 1))  # type: ignore[arg-type]
 
 
-def rename(tx: Transaction[User], key: str, name: str) -> None:
+def rename_user(tx: Transaction[User], key: str, name: str) -> None:
     tx.put(key, User(name))
 
 
-def typed_functions(db: Client) -> None:
-    db.typed(User).transact(rename, "ada", "Ada")
-    db.transact(rename, "ada", "Ada")  # type: ignore[arg-type]
+def check_typed_transact(db: Client) -> None:
+    db.typed(User).transact(rename_user, "ada", "Ada")
+    db.transact(rename_user, "ada", "Ada")  # type: ignore[arg-type]

@@ -25,30 +25,34 @@ import pytest
 import kvorum
 from kvorum.client import Client
 
-HERE: Final = Path(__file__).parent
-BIN: Final = Path(sys.executable).parent
-SECONDS: Final = 120
+TEST_DIR: Final = Path(__file__).parent
+BIN_DIR: Final = Path(sys.executable).parent
+TIMEOUT_SECONDS: Final = 120
 
 
 @pytest.fixture(autouse=True)
-def on_a_mac(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def macos_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
     if sys.platform != "darwin":
-        monkeypatch.setenv("PYTHONPATH", str(HERE / "pretend"), prepend=os.pathsep)
+        monkeypatch.setenv("PYTHONPATH", str(TEST_DIR / "pretend"), prepend=os.pathsep)
         # Compiled modules contain only the code for the platform on which they were built.
         monkeypatch.setenv("KVORUM_PLAIN", "1")
 
 
-def run(program: str | Path, *arguments: str, code: int | None = 0) -> str:
-    done = subprocess.run(
-        [BIN / program, *arguments], capture_output=True, text=True, timeout=SECONDS, check=False
+def run_command(executable: str | Path, *arguments: str, exit_code: int | None = 0) -> str:
+    result = subprocess.run(
+        [BIN_DIR / executable, *arguments],
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT_SECONDS,
+        check=False,
     )
-    assert code in (None, done.returncode), done.stdout + done.stderr
-    return done.stderr if code else done.stdout
+    assert exit_code in (None, result.returncode), result.stdout + result.stderr
+    return result.stderr if exit_code else result.stdout
 
 
-def get(endpoint: str, path: str) -> str:
-    connection = HTTPConnection(endpoint, timeout=SECONDS)
+def http_get(endpoint: str, path: str) -> str:
+    connection = HTTPConnection(endpoint, timeout=TIMEOUT_SECONDS)
     try:
         connection.request("GET", path)
         response = connection.getresponse()
@@ -58,12 +62,12 @@ def get(endpoint: str, path: str) -> str:
         connection.close()
 
 
-def free_endpoint() -> str:
+def find_free_endpoint() -> str:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         return f"127.0.0.1:{probe.getsockname()[1]}"
 
 
-def flags(endpoint: str) -> list[str]:
+def make_member_flags(endpoint: str) -> list[str]:
     return [
         "--data-dir=data",
         f"--listen-client-urls=http://{endpoint}",
@@ -73,13 +77,13 @@ def flags(endpoint: str) -> list[str]:
 
 
 @contextmanager
-def member(endpoint: str) -> Iterator[subprocess.Popen[bytes]]:
+def run_member(endpoint: str) -> Iterator[subprocess.Popen[bytes]]:
     """Run a member, and kill it at the end."""
     log = Path("log")
     with log.open("wb") as file:
-        process = subprocess.Popen([BIN / "kvorum", *flags(endpoint)], stderr=file)
+        process = subprocess.Popen([BIN_DIR / "kvorum", *make_member_flags(endpoint)], stderr=file)
     try:
-        deadline = time.monotonic() + SECONDS
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         while "ready to serve client requests" not in log.read_text():
             assert process.poll() is None, log.read_text()
             assert time.monotonic() < deadline, log.read_text()
@@ -91,46 +95,54 @@ def member(endpoint: str) -> Iterator[subprocess.Popen[bytes]]:
         print(log.read_text())
 
 
-def test_a_member_and_the_tools() -> None:
-    endpoint = free_endpoint()
-    ctl = ("kvorumctl", f"--endpoints={endpoint}", f"--command-timeout={SECONDS}s")
-    with member(endpoint), Client(endpoint, timeout=SECONDS) as db:
+def test_member_and_cli_tools_work() -> None:
+    endpoint = find_free_endpoint()
+    ctl = ("kvorumctl", f"--endpoints={endpoint}", f"--command-timeout={TIMEOUT_SECONDS}s")
+    with run_member(endpoint), Client(endpoint, timeout=TIMEOUT_SECONDS) as db:
         with db.watch("a", after=db.revision()) as changes:
             db.put("a", "1")
             assert next(changes).key == "a"
-        run(*ctl, "defrag")
-        run(*ctl, "snapshot", "save", "backup.db")
+        run_command(*ctl, "defrag")
+        run_command(*ctl, "snapshot", "save", "backup.db")
         db.put("b", "2")
-    run("kvorumutl", "snapshot", "restore", "backup.db", "--data-dir=restored")
-    with member(endpoint) as process, Client(endpoint, timeout=SECONDS) as db:
+    run_command("kvorumutl", "snapshot", "restore", "backup.db", "--data-dir=restored")
+    with run_member(endpoint) as process, Client(endpoint, timeout=TIMEOUT_SECONDS) as db:
         assert [entry.key for entry in db.range(prefix="")] == ["a", "b"]
-        assert "<html" in get(endpoint, "/ui/")
+        assert "<html" in http_get(endpoint, "/ui/")
         # On a busy machine, `doctor` may find problems, which changes its exit code.
-        report = json.loads(run(*ctl, "doctor", "-w", "json", code=None))
-        assert [one["state"] for one in report["members"]] == ["LEADER"]
-        files = re.findall("^process_max_fds (.*)", get(endpoint, "/metrics"), re.MULTILINE)
-        assert float(*files) > 256, "the default limit of macOS"
+        report = json.loads(run_command(*ctl, "doctor", "-w", "json", exit_code=None))
+        assert [member["state"] for member in report["members"]] == ["LEADER"]
+        max_fds = re.findall("^process_max_fds (.*)", http_get(endpoint, "/metrics"), re.MULTILINE)
+        assert float(*max_fds) > 256, "the default limit of macOS"
         process.terminate()
-        process.wait(SECONDS)
+        process.wait(TIMEOUT_SECONDS)
     assert "Traceback" not in Path("log").read_text()
 
 
-def test_the_fixtures_and_embedding() -> None:
+def test_pytest_fixtures_and_embedding_work() -> None:
     options = ("--noconftest", f"--config-file={os.devnull}", "-p", "no:cacheprovider")
     plugins = ("--disable-plugin-autoload", "-p", "kvorum.testing.plugin")
-    run(
-        sys.executable, "-m", "pytest", *options, *plugins, "--basetemp=t", str(HERE / "program.py")
+    run_command(
+        sys.executable,
+        "-m",
+        "pytest",
+        *options,
+        *plugins,
+        "--basetemp=t",
+        str(TEST_DIR / "program.py"),
     )
 
 
-def test_features_of_linux_say_so() -> None:
-    assert "requires Linux" in run("kvorum", *flags(free_endpoint()), "--memory-mlock", code=1)
-    assert "requires Linux" in run("kvorum", "service", "install", code=1)
+def test_linux_only_features_report_clear_errors() -> None:
+    assert "requires Linux" in run_command(
+        "kvorum", *make_member_flags(find_free_endpoint()), "--memory-mlock", exit_code=1
+    )
+    assert "requires Linux" in run_command("kvorum", "service", "install", exit_code=1)
 
 
 def test_only_one_module_syncs_files() -> None:
     """Elsewhere, fdatasync would fail on macOS, and fsync would not reach the disk."""
     package = Path(kvorum.__file__).parent
-    calls = re.compile(rb"\bos\.f(data)?sync\b")
-    found = [path for path in package.rglob("*.py") if calls.search(path.read_bytes())]
-    assert found == [package / "common" / "directories.py"]
+    sync_call = re.compile(rb"\bos\.f(data)?sync\b")
+    modules = [path for path in package.rglob("*.py") if sync_call.search(path.read_bytes())]
+    assert modules == [package / "common" / "directories.py"]

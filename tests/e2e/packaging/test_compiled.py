@@ -15,82 +15,82 @@ import pytest
 
 import kvorum
 from kvorum import compiled
-from tests.harness.hot import ROOT, hot_modules
+from tests.harness.hot import ROOT, list_compiled_modules
 
-PACKAGE = Path(kvorum.__file__).parent
-BUILT = any(PACKAGE.rglob("*.so")) and not compiled.is_stale()
+PACKAGE_DIR = Path(kvorum.__file__).parent
+IS_BUILT = any(PACKAGE_DIR.rglob("*.so")) and not compiled.is_build_stale()
 
-SUBCLASS = re.compile(r"^ *class \w+\(", re.MULTILINE)
+SUBCLASS_PATTERN = re.compile(r"^ *class \w+\(", re.MULTILINE)
 
-needs_build = pytest.mark.skipif(not BUILT, reason="the hot modules are not compiled here")
+needs_build = pytest.mark.skipif(not IS_BUILT, reason="the hot modules are not compiled here")
 
 
-def in_use(folder: Path, **environment: str) -> str:
-    plain = {k: v for k, v in os.environ.items() if k != "KVORUM_PLAIN"}
+def probe_compiled_in_use(directory: Path, **environment: str) -> str:
+    base_env = {k: v for k, v in os.environ.items() if k != "KVORUM_PLAIN"}
     script = "from kvorum import compiled; print(compiled.in_use())"
-    env = {**plain, "PYTHONPATH": str(folder), **environment}
-    done = subprocess.run(
+    env = {**base_env, "PYTHONPATH": str(directory), **environment}
+    result = subprocess.run(
         [sys.executable, "-c", script], env=env, capture_output=True, text=True, check=True
     )
-    return done.stdout.strip()
+    return result.stdout.strip()
 
 
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
     """A copy of the package as it was built, to be edited."""
-    for built in PACKAGE.parent.glob("kvorum__mypyc.*.so"):
-        shutil.copy2(built, tmp_path)
-    shutil.copytree(PACKAGE, tmp_path / "kvorum")  # copies modification times too
-    stamp = tmp_path / "kvorum" / compiled.STAMP
+    for library in PACKAGE_DIR.parent.glob("kvorum__mypyc.*.so"):
+        shutil.copy2(library, tmp_path)
+    shutil.copytree(PACKAGE_DIR, tmp_path / "kvorum")  # copies modification times too
+    stamp = tmp_path / "kvorum" / compiled.STAMP_FILE
     if not stamp.exists():  # an installed wheel has none
-        stamp.write_text(compiled.stamp(stamp.parent))
+        stamp.write_text(compiled.format_build_stamp(stamp.parent))
     return tmp_path
 
 
 @needs_build
-def test_what_was_compiled_is_used(checkout: Path):
-    assert in_use(checkout) == "True"
+def test_compiled_modules_are_used_by_default(checkout: Path):
+    assert probe_compiled_in_use(checkout) == "True"
 
 
 @needs_build
-def test_the_sources_are_used_on_request(checkout: Path):
-    assert in_use(checkout, KVORUM_PLAIN="1") == "False"
+def test_environment_variable_disables_compiled_modules(checkout: Path):
+    assert probe_compiled_in_use(checkout, KVORUM_PLAIN="1") == "False"
 
 
 @needs_build
 @pytest.mark.parametrize("source", ["member/raft/core.py", "commands/cli/server.py"])
-def test_an_edit_brings_the_sources_back(checkout: Path, source: str):
+def test_editing_source_disables_compiled_modules(checkout: Path, source: str):
     with open(checkout / "kvorum" / source, "a") as file:
         file.write("\n")
-    assert in_use(checkout) == "False"
+    assert probe_compiled_in_use(checkout) == "False"
 
 
 @needs_build
-def test_a_source_that_is_gone_brings_the_sources_back(checkout: Path):
+def test_deleting_source_disables_compiled_modules(checkout: Path):
     (checkout / "kvorum" / "common" / "durations.py").unlink()
-    assert in_use(checkout) == "False"
+    assert probe_compiled_in_use(checkout) == "False"
 
 
-def test_without_a_build_the_sources_are_used(tmp_path: Path):
-    shutil.copytree(PACKAGE, tmp_path / "kvorum", ignore=shutil.ignore_patterns("*.so"))
-    assert in_use(tmp_path) == "False"
+def test_sources_are_used_without_build(tmp_path: Path):
+    shutil.copytree(PACKAGE_DIR, tmp_path / "kvorum", ignore=shutil.ignore_patterns("*.so"))
+    assert probe_compiled_in_use(tmp_path) == "False"
 
 
-def test_an_installed_package_is_never_stale(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(compiled, "_ROOT", str(tmp_path))
-    assert not compiled.is_stale()
+def test_installed_package_is_never_stale(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(compiled, "_PACKAGE_DIR", str(tmp_path))
+    assert not compiled.is_build_stale()
 
 
-def test_no_class_is_made_of_a_compiled_one_elsewhere():
+def test_interpreted_classes_do_not_subclass_compiled_classes():
     """mypyc's classes have no subclasses outside; what tries fails only when it is first made."""
-    hot = {".".join(path.with_suffix("").parts[1:]) for path in hot_modules()}
-    assert "kvorum.member.raft.core" in hot
-    assert "kvorum.common.telemetry" in hot
-    wrong = []
-    for path in PACKAGE.rglob("*.py"):
-        module = ".".join(("kvorum", *path.relative_to(PACKAGE).with_suffix("").parts))
+    compiled_names = {".".join(path.with_suffix("").parts[1:]) for path in list_compiled_modules()}
+    assert "kvorum.member.raft.core" in compiled_names
+    assert "kvorum.common.telemetry" in compiled_names
+    violations = []
+    for path in PACKAGE_DIR.rglob("*.py"):
+        module = ".".join(("kvorum", *path.relative_to(PACKAGE_DIR).with_suffix("").parts))
         text = path.read_text()
-        if module in hot or not SUBCLASS.search(text):
+        if module in compiled_names or not SUBCLASS_PATTERN.search(text):
             continue
         tree = ast.parse(text)
         imported = {
@@ -99,25 +99,25 @@ def test_no_class_is_made_of_a_compiled_one_elsewhere():
             if isinstance(node, ast.ImportFrom)
             for alias in node.names
         }
-        wrong += [
+        violations += [
             f"{module}.{node.name}"
             for node in ast.walk(tree)
             if isinstance(node, ast.ClassDef)
             for base in node.bases
-            if imported.get(ast.unparse(base)) in hot
+            if imported.get(ast.unparse(base)) in compiled_names
         ]
-    assert wrong == []
+    assert violations == []
 
 
-def test_no_kind_of_dict_has_attributes_from_its_class():
+def test_compiled_subclasses_of_builtins_have_no_class_attributes():
     """Compiled, nobody would set them: to read one is an AttributeError."""
-    wrong = [
-        f"{path}: {node.name}.{ast.unparse(line)}"
-        for path in hot_modules()
+    violations = [
+        f"{path}: {node.name}.{ast.unparse(statement)}"
+        for path in list_compiled_modules()
         for node in ast.walk(ast.parse((ROOT / path).read_text()))
         if isinstance(node, ast.ClassDef)
         and any(hasattr(builtins, ast.unparse(base).partition("[")[0]) for base in node.bases)
-        for line in node.body
-        if isinstance(line, ast.Assign | ast.AnnAssign)
+        for statement in node.body
+        if isinstance(statement, ast.Assign | ast.AnnAssign)
     ]
-    assert wrong == []
+    assert violations == []

@@ -12,48 +12,48 @@ from typing import Any
 
 Json = dict[str, Any]
 
-MIB, GIB, DAY = 1 << 20, 1 << 30, 86_400
-QUIET = datetime(2026, 12, 20, 10, 22, 8, tzinfo=UTC)
+MIB, GIB, DAY_SECONDS = 1 << 20, 1 << 30, 86_400
+HEALTHY_TIME = datetime(2026, 12, 20, 10, 22, 8, tzinfo=UTC)
 """When all is well."""
-TROUBLE = datetime(2026, 12, 20, 10, 52, 14, tzinfo=UTC)
+DEGRADED_TIME = datetime(2026, 12, 20, 10, 52, 14, tzinfo=UTC)
 """When n2's disk has been slow for 21 minutes."""
 
 
-def at(text: str, day: int = 20) -> str:
+def make_timestamp(text: str, day: int = 20) -> str:
     """A time of that December, in milliseconds."""
     hour, minute = map(int, text.split(":"))
-    return ms(datetime(2026, 12, day, hour, minute, tzinfo=UTC))
+    return to_epoch_ms(datetime(2026, 12, day, hour, minute, tzinfo=UTC))
 
 
-def ms(time: datetime) -> str:
+def to_epoch_ms(time: datetime) -> str:
     return str(int(time.timestamp() * 1000))
 
 
-def key(text: str) -> str:
+def encode_base64(text: str) -> str:
     return b64encode(text.encode()).decode()
 
 
-def wave(middle: float, spread: float, *, seed: int, length: int = 60) -> Iterator[float]:
+def generate_series(mean: float, spread: float, *, seed: int, length: int = 60) -> Iterator[float]:
     """Values that go up and down a little."""
-    chance = random.Random(seed)
-    value = middle
+    rng = random.Random(seed)
+    value = mean
     for _ in range(length):
-        value += (middle - value) / 3 + chance.uniform(-spread, spread)
+        value += (mean - value) / 3 + rng.uniform(-spread, spread)
         yield value
 
 
-def members(now: datetime, *, odd: bool) -> Json:
-    rates = (868, 38, 2254) if odd else (442, 410, 388)
-    behind = (0, 3900, 2) if odd else (0, 0, 0)
-    found = []
+def make_members_response(now: datetime, *, degraded: bool) -> Json:
+    rates = (868, 38, 2254) if degraded else (442, 410, 388)
+    behind = (0, 3900, 2) if degraded else (0, 0, 0)
+    members = []
     for number, calls in enumerate(rates, 1):
-        slow = odd and number == 2
-        syncs = list(wave(0.005, 0.0006, seed=number))
+        slow = degraded and number == 2
+        syncs = list(generate_series(0.005, 0.0006, seed=number))
         if slow:
-            syncs[39:] = wave(0.331, 0.01, seed=9, length=21)
-        ends = ms(now + timedelta(days=64.5 if number == 3 else 212.5))
-        authority = {"use": "server CA", "name": "prod", "ends": ms(now + timedelta(3400))}
-        found.append(
+            syncs[39:] = generate_series(0.331, 0.01, seed=9, length=21)
+        expires_at = to_epoch_ms(now + timedelta(days=64.5 if number == 3 else 212.5))
+        ca_cert = {"use": "server CA", "name": "prod", "ends": to_epoch_ms(now + timedelta(3400))}
+        members.append(
             {
                 "id": str(number),
                 "name": f"n{number}",
@@ -61,7 +61,7 @@ def members(now: datetime, *, odd: bool) -> Json:
                 "state": "LEADER" if number == 1 else "FOLLOWER",
                 "version": "3.7.0",
                 "release": "kvorum 0.9.2",
-                "started": at(f"08:{5 + 2 * number:02}"),
+                "started": make_timestamp(f"08:{5 + 2 * number:02}"),
                 "behind": str(behind[number - 1]),
                 "sync_p50": 0.29 if slow else 0.001,
                 "sync_p99": 0.331 if slow else 0.005,
@@ -72,9 +72,9 @@ def members(now: datetime, *, odd: bool) -> Json:
                 "disk_free": str((214, 209, 211)[number - 1] * GIB),
                 "disk_size": str(400 * GIB),
                 "certificates": [
-                    {"use": "server", "name": f"n{number}", "ends": ends},
-                    {"use": "peer", "name": f"n{number}", "ends": ends},
-                    authority,
+                    {"use": "server", "name": f"n{number}", "ends": expires_at},
+                    {"use": "peer", "name": f"n{number}", "ends": expires_at},
+                    ca_cert,
                 ],
                 "calls": calls,
                 "memory": str(310 * MIB),
@@ -82,28 +82,35 @@ def members(now: datetime, *, odd: bool) -> Json:
                 "term": "7",
             }
         )
-    return {"members": found}
+    return {"members": members}
 
 
-def fact(answer: str, detail: str, severity: str = "SOUND", also: str = "SOUND") -> Json:
-    return {"severity": severity, "answer": answer, "detail": detail, "detail_severity": also}
+def make_fact(
+    summary: str, detail: str, severity: str = "SOUND", detail_severity: str = "SOUND"
+) -> Json:
+    return {
+        "severity": severity,
+        "answer": summary,
+        "detail": detail,
+        "detail_severity": detail_severity,
+    }
 
 
-QUESTIONS = ("WRITES", "FAILURES", "SPACE", "BACKUP", "CERTIFICATES")
+FACT_TOPICS = ("WRITES", "FAILURES", "SPACE", "BACKUP", "CERTIFICATES")
 
 
-def facts(*found: Json) -> list[Json]:
-    return [each | {"question": question} for question, each in zip(QUESTIONS, found, strict=False)]
+def label_facts(*facts: Json) -> list[Json]:
+    return [fact | {"question": topic} for topic, fact in zip(FACT_TOPICS, facts, strict=False)]
 
 
-QUIET_DIAGNOSIS: Json = {
+HEALTHY_DIAGNOSIS: Json = {
     "checks": 14,
-    "facts": facts(
-        fact("Writes work", "request p99 9 ms"),
-        fact("Survives one failure", "3 of 3 members up to date"),
-        fact("Database full in 41 days", "61% of 8 GiB used"),
-        fact("Last backup 6 min ago", "tested 8 h ago"),
-        fact("Certificate expires in 64 days", "on n3"),
+    "facts": label_facts(
+        make_fact("Writes work", "request p99 9 ms"),
+        make_fact("Survives one failure", "3 of 3 members up to date"),
+        make_fact("Database full in 41 days", "61% of 8 GiB used"),
+        make_fact("Last backup 6 min ago", "tested 8 h ago"),
+        make_fact("Certificate expires in 64 days", "on n3"),
     ),
     "next": [
         {
@@ -111,7 +118,7 @@ QUIET_DIAGNOSIS: Json = {
             "severity": "LATER",
             "fault": "The database is filling up.",
             "figures": "It grows by 78 MiB per day, half of it under /app/sessions/.",
-            "since": ms(QUIET + timedelta(41)),
+            "since": to_epoch_ms(HEALTHY_TIME + timedelta(41)),
             "link": "#/space",
         },
         {
@@ -119,52 +126,52 @@ QUIET_DIAGNOSIS: Json = {
             "severity": "LATER",
             "fault": "A certificate on n3 will expire.",
             "figures": "Replace the file before then. No restart is needed.",
-            "since": ms(QUIET + timedelta(64)),
+            "since": to_epoch_ms(HEALTHY_TIME + timedelta(64)),
             "link": "#/members/n3",
             "column": "certificates",
         },
     ],
 }
 
-SLOW: Json = {
+SLOW_DISK_FINDING: Json = {
     "rule": "slow-disk",
     "severity": "FAILING",
     "fault": "n2's disk is slow.",
     "figures": "Log sync p99 is 331 ms, compared to 5 ms on n1 and n3.",
-    "since": at("10:31"),
+    "since": make_timestamp("10:31"),
     "command": "kvorumctl member replace n2",
     "member": "n2",
     "column": "sync_p99",
 }
 
-TROUBLE_DIAGNOSIS: Json = {
-    "facts": facts(
-        fact("Writes work", "request p99 1.9 s on n2", also="WARNING"),
-        fact("Cannot survive a failure", "n2 is 3,900 entries behind", "WARNING"),
-        fact("Database full in 38 days", "62% of 8 GiB used"),
-        fact("Last backup 31 h ago", "tested 3 days ago", "WARNING"),
-        fact("Certificate expires in 64 days", "on n3"),
+DEGRADED_DIAGNOSIS: Json = {
+    "facts": label_facts(
+        make_fact("Writes work", "request p99 1.9 s on n2", detail_severity="WARNING"),
+        make_fact("Cannot survive a failure", "n2 is 3,900 entries behind", "WARNING"),
+        make_fact("Database full in 38 days", "62% of 8 GiB used"),
+        make_fact("Last backup 31 h ago", "tested 3 days ago", "WARNING"),
+        make_fact("Certificate expires in 64 days", "on n3"),
     ),
     "findings": [
-        SLOW,
+        SLOW_DISK_FINDING,
         {
             "rule": "flood",
             "severity": "WARNING",
             "fault": "User app is flooding the cluster.",
             "figures": "10.0.3.7 sends 1,900 requests/s under /app/config/ (62 MB/s, 91% of"
             " traffic). Consider a watch.",
-            "since": at("10:38"),
+            "since": make_timestamp("10:38"),
             "link": "#/traffic?user=app",
             "user": "app",
             "address": "10.0.3.7",
-            "prefix": key("/app/config/"),
+            "prefix": encode_base64("/app/config/"),
         },
         {
             "rule": "behind",
             "severity": "WARNING",
             "fault": "n2 is 3,900 log entries behind.",
             "figures": "Its disk is slow.",
-            "since": at("10:33"),
+            "since": make_timestamp("10:33"),
             "link": "#/members/n2",
             "member": "n2",
             "column": "behind",
@@ -173,85 +180,90 @@ TROUBLE_DIAGNOSIS: Json = {
 }
 
 
-def event(time: str, text: str, severity: str = "SOUND", kind: str = "KEYS") -> Json:
-    return {"time": at(time), "text": text, "severity": severity, "kind": kind}
+def make_event(time: str, text: str, severity: str = "SOUND", kind: str = "KEYS") -> Json:
+    return {"time": make_timestamp(time), "text": text, "severity": severity, "kind": kind}
 
 
-QUIET_EVENTS: Json = {
+HEALTHY_EVENTS: Json = {
     "events": [
-        event("10:20", "History before 27 Oct compacted, 3 MiB freed", kind="SPACE"),
-        event("10:16", "Backup of 82 s of changes, 4.1 MiB", kind="SPACE"),
-        event("10:04", "ops granted role prod-write to user deploy", kind="USERS"),
-        event("09:58", "deploy wrote 214 keys under /prod/"),
-        event("09:23", "History before 27 Oct compacted, 4 MiB freed", kind="SPACE"),
-        event("08:12", "n1 became leader because n3 handed over leadership", kind="MEMBERS"),
-        event("08:11", "n3 restarted, version 0.9.1 to 0.9.2", kind="MEMBERS"),
-        event("08:09", "n2 restarted, version 0.9.1 to 0.9.2", kind="MEMBERS"),
-        event("08:07", "n1 restarted, version 0.9.1 to 0.9.2", kind="MEMBERS"),
+        make_event("10:20", "History before 27 Oct compacted, 3 MiB freed", kind="SPACE"),
+        make_event("10:16", "Backup of 82 s of changes, 4.1 MiB", kind="SPACE"),
+        make_event("10:04", "ops granted role prod-write to user deploy", kind="USERS"),
+        make_event("09:58", "deploy wrote 214 keys under /prod/"),
+        make_event("09:23", "History before 27 Oct compacted, 4 MiB freed", kind="SPACE"),
+        make_event("08:12", "n1 became leader because n3 handed over leadership", kind="MEMBERS"),
+        make_event("08:11", "n3 restarted, version 0.9.1 to 0.9.2", kind="MEMBERS"),
+        make_event("08:09", "n2 restarted, version 0.9.1 to 0.9.2", kind="MEMBERS"),
+        make_event("08:07", "n1 restarted, version 0.9.1 to 0.9.2", kind="MEMBERS"),
     ]
 }
 
-TROUBLE_EVENTS: Json = {
+DEGRADED_EVENTS: Json = {
     "events": [
-        event("10:44", "deploy deleted 12 keys under /prod/old/"),
-        event("10:38", "app went from 44 to 1,900 requests/s", "WARNING", "TRAFFIC"),
-        event("10:33", "Reads through n2 began to time out", "FAILING", "MEMBERS"),
-        event("10:31", "n2's log sync time rose from 5 ms to 331 ms", "FAILING", "MEMBERS"),
-        event("10:20", "History before 27 Oct compacted, 3 MiB freed", kind="SPACE"),
-        event("10:04", "ops granted role prod-write to user deploy", kind="USERS"),
-        event("09:58", "deploy wrote 214 keys under /prod/"),
-        event("08:12", "n1 became leader because n3 handed over leadership", kind="MEMBERS"),
-        event("03:50", "Backup refused: 403 AccessDenied", "WARNING", "SPACE"),
+        make_event("10:44", "deploy deleted 12 keys under /prod/old/"),
+        make_event("10:38", "app went from 44 to 1,900 requests/s", "WARNING", "TRAFFIC"),
+        make_event("10:33", "Reads through n2 began to time out", "FAILING", "MEMBERS"),
+        make_event("10:31", "n2's log sync time rose from 5 ms to 331 ms", "FAILING", "MEMBERS"),
+        make_event("10:20", "History before 27 Oct compacted, 3 MiB freed", kind="SPACE"),
+        make_event("10:04", "ops granted role prod-write to user deploy", kind="USERS"),
+        make_event("09:58", "deploy wrote 214 keys under /prod/"),
+        make_event("08:12", "n1 became leader because n3 handed over leadership", kind="MEMBERS"),
+        make_event("03:50", "Backup refused: 403 AccessDenied", "WARNING", "SPACE"),
     ]
 }
 
 
-def load(
+def make_sender_row(
     user: str, address: str, prefix: str, calls: float, bytes_: float, errors: float = 0
 ) -> Json:
-    row = {"user": user, "address": address, "prefix": key(prefix)}
+    row = {"user": user, "address": address, "prefix": encode_base64(prefix)}
     return row | {"calls": calls, "bytes": bytes_, "errors": errors}
 
 
-QUIET_SENDERS = [
-    load("app", "10.0.3.4", "/app/", 608, 2.6e6),
-    load("deploy", "10.0.1.20", "/prod/", 301, 1.6e6),
-    load("kube", "10.0.2.11", "/registry/", 267, 1.2e6),
-    load("app", "10.0.3.7", "/app/config/", 44, 0.4e6),
-    load("metrics", "10.0.1.9", "/stats/", 20, 0.1e6),
+HEALTHY_SENDERS = [
+    make_sender_row("app", "10.0.3.4", "/app/", 608, 2.6e6),
+    make_sender_row("deploy", "10.0.1.20", "/prod/", 301, 1.6e6),
+    make_sender_row("kube", "10.0.2.11", "/registry/", 267, 1.2e6),
+    make_sender_row("app", "10.0.3.7", "/app/config/", 44, 0.4e6),
+    make_sender_row("metrics", "10.0.1.9", "/stats/", 20, 0.1e6),
 ]
-TROUBLE_SENDERS = [
-    load("app", "10.0.3.7", "/app/config/", 1900, 62.0e6),
-    load("app", "10.0.3.4", "/app/", 612, 2.7e6),
-    load("deploy", "10.0.1.20", "/prod/", 340, 1.4e6),
-    load("kube", "10.0.2.11", "/registry/", 288, 1.4e6),
-    load("metrics", "10.0.1.9", "/stats/", 20, 0.7e6),
+DEGRADED_SENDERS = [
+    make_sender_row("app", "10.0.3.7", "/app/config/", 1900, 62.0e6),
+    make_sender_row("app", "10.0.3.4", "/app/", 612, 2.7e6),
+    make_sender_row("deploy", "10.0.1.20", "/prod/", 340, 1.4e6),
+    make_sender_row("kube", "10.0.2.11", "/registry/", 288, 1.4e6),
+    make_sender_row("metrics", "10.0.1.9", "/stats/", 20, 0.7e6),
 ]
 
 
-def by(name: str, *rows: tuple[str, float, float, float]) -> list[Json]:
-    return [{name: text, "calls": c, "bytes": b, "errors": e} for text, c, b, e in rows]
+def make_traffic_rows(field: str, *rows: tuple[str, float, float, float]) -> list[Json]:
+    return [{field: text, "calls": c, "bytes": b, "errors": e} for text, c, b, e in rows]
 
 
-def slow_call(time: str, address: str, method: str, name: str, member: str, *rest: Any) -> Json:
-    seconds, step, part, result = rest
+def make_slow_request(
+    time: str, address: str, method: str, name: str, member: str, *rest: Any
+) -> Json:
+    seconds, step, step_seconds, result = rest
     hour, minute, second = map(int, time.split(":"))
     return {
-        "time": ms(datetime(2026, 12, 20, hour, minute, second, tzinfo=UTC)),
+        "time": to_epoch_ms(datetime(2026, 12, 20, hour, minute, second, tzinfo=UTC)),
         "user": "app",
         "address": address,
         "method": method,
-        "key": key(name.removesuffix(" (prefix)")),
+        "key": encode_base64(name.removesuffix(" (prefix)")),
         "is_range": name.endswith("(prefix)"),
         "member": member,
         "seconds": seconds,
-        "steps": [{"name": step, "seconds": part}, {"name": "Sent", "seconds": seconds - part}],
+        "steps": [
+            {"name": step, "seconds": step_seconds},
+            {"name": "Sent", "seconds": seconds - step_seconds},
+        ],
         "result": result,
     }
 
 
-SLOWEST = [
-    slow_call(
+SLOWEST_REQUESTS = [
+    make_slow_request(
         "10:51:58",
         "10.0.3.5",
         "Range",
@@ -262,7 +274,7 @@ SLOWEST = [
         4.988,
         "timed out",
     ),
-    slow_call(
+    make_slow_request(
         "10:52:04",
         "10.0.3.5",
         "Range",
@@ -273,7 +285,7 @@ SLOWEST = [
         4.38,
         "ok",
     ),
-    slow_call(
+    make_slow_request(
         "10:51:07",
         "10.0.3.4",
         "Range",
@@ -284,60 +296,63 @@ SLOWEST = [
         0.702,
         "ok",
     ),
-    slow_call(
+    make_slow_request(
         "10:38:02", "10.0.3.4", "Txn", "/app/jobs/queue", "n1", 0.059, "Waited in line", 0.038, "ok"
     ),
-    slow_call(
+    make_slow_request(
         "10:44:30", "10.0.3.4", "Put", "/app/sessions/ae0192", "n3", 0.025, "Log sync", 0.012, "ok"
     ),
 ]
 
 
-def traffic(now: datetime, request: Json, *, odd: bool) -> Json:
+def make_traffic_response(now: datetime, request: Json, *, degraded: bool) -> Json:
     """What is asked with a filter has lines of its own."""
-    all_calls = list(wave(1240, 60, seed=1))
-    all_bytes = list(wave(5.9e6, 2e5, seed=2))
-    own_calls, own_bytes = list(wave(652, 14, seed=3)), list(wave(3e6, 9e4, seed=4))
-    if odd:
-        all_calls[46:], own_calls[46:] = (
-            wave(3160, 90, seed=5, length=14),
-            wave(2512, 90, seed=6, length=14),
+    all_calls = list(generate_series(1240, 60, seed=1))
+    all_bytes = list(generate_series(5.9e6, 2e5, seed=2))
+    filtered_calls, filtered_bytes = (
+        list(generate_series(652, 14, seed=3)),
+        list(generate_series(3e6, 9e4, seed=4)),
+    )
+    if degraded:
+        all_calls[46:], filtered_calls[46:] = (
+            generate_series(3160, 90, seed=5, length=14),
+            generate_series(2512, 90, seed=6, length=14),
         )
-        all_bytes[46:], own_bytes[46:] = (
-            wave(68.2e6, 2e6, seed=7, length=14),
-            wave(64.7e6, 2e6, seed=8, length=14),
+        all_bytes[46:], filtered_bytes[46:] = (
+            generate_series(68.2e6, 2e6, seed=7, length=14),
+            generate_series(64.7e6, 2e6, seed=8, length=14),
         )
-    lines: list[Json] = [{"values": all_calls}, {"quantity": "BYTES", "values": all_bytes}]
+    series: list[Json] = [{"values": all_calls}, {"quantity": "BYTES", "values": all_bytes}]
     for number in (1, 2, 3):
-        values = list(wave(0.009, 0.001, seed=10 + number))
-        if odd and number == 2:
-            values[39:] = wave(1.9, 0.1, seed=20, length=21)
-        lines.append({"quantity": "SECONDS", "member": f"n{number}", "values": values})
+        values = list(generate_series(0.009, 0.001, seed=10 + number))
+        if degraded and number == 2:
+            values[39:] = generate_series(1.9, 0.1, seed=20, length=21)
+        series.append({"quantity": "SECONDS", "member": f"n{number}", "values": values})
     if {"user", "address", "method", "prefix"} & request.keys():
         if request.get("address") == "10.0.3.7":
-            own_calls = [44.0] * 46 + list(wave(1900, 60, seed=5, length=14))
-        lines += [
-            {"values": own_calls, "chosen": True},
-            {"quantity": "BYTES", "values": own_bytes, "chosen": True},
+            filtered_calls = [44.0] * 46 + list(generate_series(1900, 60, seed=5, length=14))
+        series += [
+            {"values": filtered_calls, "chosen": True},
+            {"quantity": "BYTES", "values": filtered_bytes, "chosen": True},
         ]
-    senders = TROUBLE_SENDERS if odd else QUIET_SENDERS
+    senders = DEGRADED_SENDERS if degraded else HEALTHY_SENDERS
     return {
-        "start": ms(now - timedelta(minutes=59)),
+        "start": to_epoch_ms(now - timedelta(minutes=59)),
         "step": 60,
-        "lines": lines,
+        "lines": series,
         "senders": senders,
         "all": {
             "calls": math.fsum(s["calls"] for s in senders),
             "bytes": math.fsum(s["bytes"] for s in senders),
         },
-        "users": by(
+        "users": make_traffic_rows(
             "user",
             ("app", 2512, 64.7e6, 12),
             ("deploy", 340, 1.4e6, 0),
             ("kube", 288, 1.4e6, 0),
             ("metrics", 20, 0.7e6, 0),
         ),
-        "addresses": by(
+        "addresses": make_traffic_rows(
             "address",
             ("10.0.3.7", 1900, 62e6, 0),
             ("10.0.3.4", 548, 2.5e6, 0),
@@ -345,7 +360,7 @@ def traffic(now: datetime, request: Json, *, odd: bool) -> Json:
             ("10.0.3.6", 14, 1e5, 0),
             ("10.0.3.9", 9, 0, 0),
         ),
-        "methods": by(
+        "methods": make_traffic_rows(
             "method",
             ("Range", 2420, 64.4e6, 12),
             ("Put", 61, 2e5, 0),
@@ -353,48 +368,50 @@ def traffic(now: datetime, request: Json, *, odd: bool) -> Json:
             ("LeaseKeepAlive", 1, 0, 0),
             ("Watch", 1, 0, 0),
         ),
-        "prefixes": by(
+        "prefixes": make_traffic_rows(
             "prefix",
-            (key("/app/config/"), 1900, 62e6, 0),
-            (key("/app/sessions/"), 560, 2.4e6, 12),
-            (key("/app/jobs/"), 48, 3e5, 0),
-            (key("/app/flags/"), 3, 0, 0),
+            (encode_base64("/app/config/"), 1900, 62e6, 0),
+            (encode_base64("/app/sessions/"), 560, 2.4e6, 12),
+            (encode_base64("/app/jobs/"), 48, 3e5, 0),
+            (encode_base64("/app/flags/"), 3, 0, 0),
         ),
-        "slowest": SLOWEST,
+        "slowest": SLOWEST_REQUESTS,
     }
 
 
-def prefix(name: str, whole: float, part: int, growth: float) -> Json:
-    """``whole`` bytes, of which so many percent are history."""
-    history = int(whole * part / 100)
-    sizes = {"keys": "1000", "live": str(int(whole) - history), "history": str(history)}
-    return {"prefix": key(name), "growth": growth, **sizes}
+def make_prefix_usage(name: str, total_bytes: float, history_percent: int, growth: float) -> Json:
+    """``total_bytes`` bytes, of which so many percent are history."""
+    history = int(total_bytes * history_percent / 100)
+    sizes = {"keys": "1000", "live": str(int(total_bytes) - history), "history": str(history)}
+    return {"prefix": encode_base64(name), "growth": growth, **sizes}
 
 
-SPACE: Json = {
+SPACE_RESPONSE: Json = {
     "live": str(int(1.5 * GIB)),
     "history": str(3 * GIB),
     "free": str(int(0.4 * GIB)),
     "quota": str(8 * GIB),
-    "full_in": 41.5 * DAY,
+    "full_in": 41.5 * DAY_SECONDS,
     "growth": 78 * MIB,
-    "counted": at("10:20"),
+    "counted": make_timestamp("10:20"),
     "prefixes": [
-        prefix("/app/sessions/", 1.9 * GIB, 71, 41 * MIB),
-        prefix("/registry/events/", 1.2 * GIB, 58, 22 * MIB),
-        prefix("/stats/", 820 * MIB, 93, 11 * MIB),
-        prefix("/prod/", 310 * MIB, 12, 3 * MIB),
-        prefix("/app/config/", 33 << 10, 8, 0),
+        make_prefix_usage("/app/sessions/", 1.9 * GIB, 71, 41 * MIB),
+        make_prefix_usage("/registry/events/", 1.2 * GIB, 58, 22 * MIB),
+        make_prefix_usage("/stats/", 820 * MIB, 93, 11 * MIB),
+        make_prefix_usage("/prod/", 310 * MIB, 12, 3 * MIB),
+        make_prefix_usage("/app/config/", 33 << 10, 8, 0),
     ],
-    "retentions": [{"seconds": str(DAY), "revision": "48009117", "freed": str(int(2.8 * GIB))}],
+    "retentions": [
+        {"seconds": str(DAY_SECONDS), "revision": "48009117", "freed": str(int(2.8 * GIB))}
+    ],
 }
 
-HELD: Json = {
+LEASES_RESPONSE: Json = {
     "leases": [
         {
             "id": "1",
             "keys": "1",
-            "first_key": key("/locks/deploy"),
+            "first_key": encode_base64("/locks/deploy"),
             "granted": "1800",
             "left": "845",
             "user": "deploy",
@@ -402,7 +419,7 @@ HELD: Json = {
         {
             "id": "2",
             "keys": "2",
-            "first_key": key("/prod/flags/beta"),
+            "first_key": encode_base64("/prod/flags/beta"),
             "granted": "604800",
             "left": "280000",
             "user": "ops",
@@ -410,7 +427,7 @@ HELD: Json = {
         {
             "id": "3",
             "keys": "811",
-            "first_key": key("/app/x"),
+            "first_key": encode_base64("/app/x"),
             "granted": "60",
             "left": "40",
             "kept_alive": True,
@@ -421,52 +438,58 @@ HELD: Json = {
 }
 
 
-def key_answers() -> Json:
+def get_key_responses() -> Json:
     """What the pages Keys, Users and Leases ask."""
-    from tests.e2e.ui.key_answers import ANSWERS  # it is made with the functions above
+    from tests.e2e.ui.key_answers import RESPONSES  # it is made with the functions above
 
-    return ANSWERS
+    return RESPONSES
 
 
-def full_backup(day: int, size: float, changes: float) -> Json:
+def make_full_backup(day: int, size: float, changes: float) -> Json:
     return {
         "name": f"full of {day} December",
-        "time": at("02:50", day),
+        "time": make_timestamp("02:50", day),
         "size": str(int(size)),
         "changes_size": str(int(changes)),
-        "tested": at("03:10", day),
+        "tested": make_timestamp("03:10", day),
     }
 
 
-BACKUPS: Json = {
+BACKUPS_RESPONSE: Json = {
     "reports": [
-        {"name": "n2", "taking": True, "archive": "s3://backup/prod", "newest": at("10:16")},
+        {
+            "name": "n2",
+            "taking": True,
+            "archive": "s3://backup/prod",
+            "newest": make_timestamp("10:16"),
+        },
         {"name": "n3", "archive": "s3://backup/prod"},
     ],
     "timelines": [
         {
-            "begun": at("02:50", 18),
-            "ended": at("10:16"),
+            "begun": make_timestamp("02:50", 18),
+            "ended": make_timestamp("10:16"),
             "fulls": [
-                full_backup(20, 3.9 * GIB, 216 * MIB),
-                full_backup(19, 3.8 * GIB, 640 * MIB),
-                full_backup(18, 3.8 * GIB, 612 * MIB),
-                full_backup(1, 3.1 * GIB, 0),
+                make_full_backup(20, 3.9 * GIB, 216 * MIB),
+                make_full_backup(19, 3.8 * GIB, 640 * MIB),
+                make_full_backup(18, 3.8 * GIB, 612 * MIB),
+                make_full_backup(1, 3.1 * GIB, 0),
             ],
         }
     ],
 }
 
 
-def cluster(*, odd: bool) -> dict[str, Any]:
+def make_cluster_responses(*, degraded: bool) -> dict[str, Any]:
     """The answers by method: messages, or functions of the request."""
-    now = TROUBLE if odd else QUIET
+    now = DEGRADED_TIME if degraded else HEALTHY_TIME
     return {
-        "insight/diagnose": (TROUBLE_DIAGNOSIS if odd else QUIET_DIAGNOSIS) | members(now, odd=odd),
-        "insight/events": TROUBLE_EVENTS if odd else QUIET_EVENTS,
-        "insight/traffic": lambda request: traffic(now, request, odd=odd),
-        "insight/space": SPACE,
-        "insight/held": HELD,
-        "insight/backups": BACKUPS,
-        **key_answers(),
+        "insight/diagnose": (DEGRADED_DIAGNOSIS if degraded else HEALTHY_DIAGNOSIS)
+        | make_members_response(now, degraded=degraded),
+        "insight/events": DEGRADED_EVENTS if degraded else HEALTHY_EVENTS,
+        "insight/traffic": lambda request: make_traffic_response(now, request, degraded=degraded),
+        "insight/space": SPACE_RESPONSE,
+        "insight/held": LEASES_RESPONSE,
+        "insight/backups": BACKUPS_RESPONSE,
+        **get_key_responses(),
     }

@@ -8,37 +8,41 @@ from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 from kvorum.testing import Member
-from tests.e2e.ui.answers import Json, key
+from tests.e2e.ui.answers import Json, encode_base64
 
 PASSWORD = "correct horse"
 
 
-def ask(member: Member, method: str, request: Json | None = None, *, token: str = "") -> Any:
+def call_gateway(
+    member: Member, method: str, request: Json | None = None, *, token: str = ""
+) -> Any:
     """The answer. An error is an answer, too."""
     headers = {"Authorization": token} if token else {}
     body = json.dumps(request or {}).encode()
     try:
-        with urlopen(Request(f"{member.url}/v3/{method}", body, headers), timeout=60) as answer:
-            return json.load(answer)
+        with urlopen(Request(f"{member.url}/v3/{method}", body, headers), timeout=60) as response:
+            return json.load(response)
     except HTTPError as error:
         return json.load(error)
 
 
-def check_users(member: Member, *names: str) -> str:
+def enable_auth(member: Member, *names: str) -> str:
     """Have users checked: root, and these, who have no role. Returns a token of root's."""
     for name in ("root", *names):
-        ask(member, "auth/user/add", {"name": name, "password": PASSWORD})
-    ask(member, "auth/role/add", {"name": "root"})
-    ask(member, "auth/user/grant", {"user": "root", "role": "root"})
-    ask(member, "auth/enable")
-    answer = ask(member, "auth/authenticate", {"name": "root", "password": PASSWORD})
-    return str(answer["token"])
+        call_gateway(member, "auth/user/add", {"name": name, "password": PASSWORD})
+    call_gateway(member, "auth/role/add", {"name": "root"})
+    call_gateway(member, "auth/user/grant", {"user": "root", "role": "root"})
+    call_gateway(member, "auth/enable")
+    response = call_gateway(member, "auth/authenticate", {"name": "root", "password": PASSWORD})
+    return str(response["token"])
 
 
-def put(member: Member, name: str, value: str, *, token: str = "") -> None:
-    ask(member, "kv/put", {"key": key(name), "value": key(value)}, token=token)
+def put_key(member: Member, name: str, value: str, *, token: str = "") -> None:
+    call_gateway(
+        member, "kv/put", {"key": encode_base64(name), "value": encode_base64(value)}, token=token
+    )
 
 
-def get(member: Member, name: str, *, token: str = "") -> list[Json]:
-    found = ask(member, "kv/range", {"key": key(name)}, token=token)
-    return list(found.get("kvs", []))
+def get_kvs(member: Member, name: str, *, token: str = "") -> list[Json]:
+    response = call_gateway(member, "kv/range", {"key": encode_base64(name)}, token=token)
+    return list(response.get("kvs", []))

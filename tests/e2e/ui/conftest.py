@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from kvorum.testing import Factory, Member
-from tests.harness.need import need
-from tools.ui.packages import NotHad, packages
+from tests.harness.need import require_prerequisite
+from tools.ui.packages import NpmInstallError, install_npm_packages
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser
 
-    from tests.e2e.ui.browser import View
+    from tests.e2e.ui.browser import DashboardTab
 
-OPENED = pytest.StashKey[list["View"]]()
+OPEN_TABS_KEY = pytest.StashKey[list["View"]]()
 """The pages of a test."""
 
 
@@ -27,8 +27,8 @@ def pytest_runtest_makereport(
     """Tell what was on the pages when a test has failed."""
     report = yield
     if report.failed and call.when == "call":
-        for view in item.stash.get(OPENED, []):
-            report.sections.append((view.page.url, view.told()))
+        for tab in item.stash.get(OPEN_TABS_KEY, []):
+            report.sections.append((tab.page.url, tab.dump_state()))
     return report
 
 
@@ -36,22 +36,24 @@ def pytest_runtest_makereport(
 def browser() -> Iterator[Browser]:
     """One for a module. While it is there, no other test could have an event loop of its own."""
     pytest.importorskip("playwright", reason="no Playwright: make setup")
-    from tests.e2e.ui.browser import PROGRAM, chromium
+    from tests.e2e.ui.browser import CHROMIUM_PATH, launch_chromium
 
-    need(PROGRAM is not None, "no chromium: apt-get install chromium-headless-shell")
-    with chromium() as found:
-        yield found
+    require_prerequisite(
+        CHROMIUM_PATH is not None, "no chromium: apt-get install chromium-headless-shell"
+    )
+    with launch_chromium() as instance:
+        yield instance
 
 
 @pytest.fixture(scope="module")
-def host(kvorum_factory: Factory) -> Iterator[Member]:
+def shared_member(kvorum_factory: Factory) -> Iterator[Member]:
     """A member for pages that get made-up answers."""
     with kvorum_factory.member(initial_cluster_token="prod") as member:
         yield member
 
 
 @pytest.fixture
-def alone(kvorum_factory: Factory) -> Iterator[Member]:
+def fresh_member(kvorum_factory: Factory) -> Iterator[Member]:
     """A member of the test's own."""
     with kvorum_factory.member() as member:
         yield member
@@ -61,27 +63,27 @@ def alone(kvorum_factory: Factory) -> Iterator[Member]:
 def axe() -> str:
     """The script that looks for what shuts people out."""
     try:
-        return (packages() / "axe-core" / "axe.min.js").read_text()
-    except NotHad as why:
-        need(False, f"no axe: {why}")
+        return (install_npm_packages() / "axe-core" / "axe.min.js").read_text()
+    except NpmInstallError as error:
+        require_prerequisite(False, f"no axe: {error}")
         raise
 
 
 @pytest.fixture
-def view(
-    browser: Browser, host: Member, request: pytest.FixtureRequest
-) -> Iterator[Callable[..., View]]:
+def open_tab(
+    browser: Browser, shared_member: Member, request: pytest.FixtureRequest
+) -> Iterator[Callable[..., DashboardTab]]:
     """Opens pages. At the end of the test no one may have had anything to complain of."""
-    from tests.e2e.ui.browser import View
+    from tests.e2e.ui.browser import DashboardTab
 
-    opened = request.node.stash[OPENED] = []
+    tabs = request.node.stash[OPEN_TABS_KEY] = []
 
-    def make(url: str = host.url, **how: Any) -> View:
-        opened.append(View(browser, url, **how))
-        return opened[-1]
+    def create_tab(url: str = shared_member.url, **options: Any) -> DashboardTab:
+        tabs.append(DashboardTab(browser, url, **options))
+        return tabs[-1]
 
-    yield make
-    complaints = [each.complaints for each in opened]
-    for each in opened:
-        each.close()
-    assert not any(complaints), complaints
+    yield create_tab
+    errors = [tab.errors for tab in tabs]
+    for tab in tabs:
+        tab.close()
+    assert not any(errors), errors

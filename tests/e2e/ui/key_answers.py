@@ -6,12 +6,12 @@ import json
 from base64 import b64decode
 from typing import Any
 
-from tests.e2e.ui.answers import GIB, HELD, MIB, Json, at, key
+from tests.e2e.ui.answers import GIB, LEASES_RESPONSE, MIB, Json, encode_base64, make_timestamp
 
 KIB = 1 << 10
-NOW_REVISION = "48120999"
+CURRENT_REVISION = "48120999"
 
-_FOLDERS: dict[str, tuple[int, float, int, float]] = {
+_PREFIX_STATS: dict[str, tuple[int, float, int, float]] = {
     "/app/": (812_044, 1.9 * GIB, 71, 41 * MIB),
     "/locks/": (17, 2.4 * KIB, 99, 0),
     "/prod/": (9_120, 310 * MIB, 12, 3 * MIB),
@@ -32,7 +32,7 @@ _FOLDERS: dict[str, tuple[int, float, int, float]] = {
     "/registry/secrets/": (4_110, 18 * MIB, 9, 0),
     "/registry/services/": (3_729, 12 * MIB, 7, 0),
 }
-_KEYS = {
+_KEY_STATS = {
     "/app/config/database.json": (1229, 14),
     "/app/config/features.yaml": (4915, 31),
     "/app/config/limits.yaml": (610, 2),
@@ -42,36 +42,42 @@ _KEYS = {
 }
 
 
-def _folder(name: str) -> Json:
-    keys, whole, part, growth = _FOLDERS[name]
-    history = int(whole * part / 100)
-    sizes = {"keys": str(keys), "live": str(int(whole) - history), "history": str(history)}
-    hours = [growth / 24 * (0.8 + hour / 30) for hour in range(7)] if growth > 10 * MIB else []
-    size = sizes | {"growth": growth, "growth_history": hours}
-    return {"name": key(name), "keys": str(keys), "size": size}
+def _make_prefix_node(name: str) -> Json:
+    keys, total_bytes, history_percent, growth = _PREFIX_STATS[name]
+    history = int(total_bytes * history_percent / 100)
+    sizes = {"keys": str(keys), "live": str(int(total_bytes) - history), "history": str(history)}
+    hourly_growth = (
+        [growth / 24 * (0.8 + hour / 30) for hour in range(7)] if growth > 10 * MIB else []
+    )
+    size = sizes | {"growth": growth, "growth_history": hourly_growth}
+    return {"name": encode_base64(name), "keys": str(keys), "size": size}
 
 
-def _leaf(name: str) -> Json:
-    size, version = _KEYS[name]
-    found = {"name": key(name), "is_key": True, "keys": "1"}
-    return found | {"value_size": str(size), "version": str(version)}
+def _make_key_node(name: str) -> Json:
+    size, version = _KEY_STATS[name]
+    node = {"name": encode_base64(name), "is_key": True, "keys": "1"}
+    return node | {"value_size": str(size), "version": str(version)}
 
 
-def tree(request: Json) -> Json:
+def make_tree_response(request: Json) -> Json:
     """The next level, as a member would find it."""
     prefix = b64decode(request.get("prefix", "")).decode()
-    below = {name for name in (*_FOLDERS, *_KEYS) if name.startswith(prefix) and name != prefix}
+    descendants = {
+        name for name in (*_PREFIX_STATS, *_KEY_STATS) if name.startswith(prefix) and name != prefix
+    }
     depth = prefix.count("/") + (not prefix)
-    names = sorted(n for n in below if n.removesuffix("/").count("/") == depth)
-    nodes = [_folder(name) if name in _FOLDERS else _leaf(name) for name in names]
+    names = sorted(n for n in descendants if n.removesuffix("/").count("/") == depth)
+    nodes = [
+        _make_prefix_node(name) if name in _PREFIX_STATS else _make_key_node(name) for name in names
+    ]
     all_keys = sum(int(node["keys"]) for node in nodes)
-    if prefix in _FOLDERS:
-        all_keys = _FOLDERS[prefix][0]
+    if prefix in _PREFIX_STATS:
+        all_keys = _PREFIX_STATS[prefix][0]
     more = prefix == "/app/config/regions/"
     return {"nodes": nodes, "keys": str(all_keys), "more": more}
 
 
-def _value(**pool: Any) -> str:
+def _make_config_json(**pool: Any) -> str:
     return json.dumps(
         {
             "host": "db.prod.internal",
@@ -86,83 +92,99 @@ def _value(**pool: Any) -> str:
     )
 
 
-_WRITTEN = [
-    (14, at("10:04"), "deploy", _value(min=4, max=40, wait="5s", recycle="30m")),
-    (13, at("16:20", 18), "deploy", _value(min=4, max=20)),
-    (12, at("09:02", 18), "ops", _value(min=4, max=10)),
-    (11, at("11:47", 11), "deploy", _value(min=2, max=10)),
-    (10, at("08:15", 2), "deploy", _value(min=2, max=8)),
+_KEY_HISTORY = [
+    (
+        14,
+        make_timestamp("10:04"),
+        "deploy",
+        _make_config_json(min=4, max=40, wait="5s", recycle="30m"),
+    ),
+    (13, make_timestamp("16:20", 18), "deploy", _make_config_json(min=4, max=20)),
+    (12, make_timestamp("09:02", 18), "ops", _make_config_json(min=4, max=10)),
+    (11, make_timestamp("11:47", 11), "deploy", _make_config_json(min=2, max=10)),
+    (10, make_timestamp("08:15", 2), "deploy", _make_config_json(min=2, max=8)),
 ]
 
 
-def versions(request: Json) -> Json:
+def make_versions_response(request: Json) -> Json:
     name = b64decode(request["key"]).decode()
     if name != "/app/config/database.json":
-        return {"header": {"revision": NOW_REVISION}}
-    found = []
-    for number, time, user, value in _WRITTEN:
+        return {"header": {"revision": CURRENT_REVISION}}
+    versions = []
+    for number, time, user, value in _KEY_HISTORY:
         revision = str(48_120_331 - 1000 * (14 - number))
         kv = {
             "key": request["key"],
-            "value": key(value),
+            "value": encode_base64(value),
             "version": str(number),
             "create_revision": "41000000",
             "mod_revision": revision,
         }
         writer = {"revision": revision, "time": time, "user": user, "address": "10.0.1.20"}
-        found.append({"kv": kv, "value_size": str(len(value)), "writer": writer})
-    return {"header": {"revision": NOW_REVISION}, "versions": found}
+        versions.append({"kv": kv, "value_size": str(len(value)), "writer": writer})
+    return {"header": {"revision": CURRENT_REVISION}, "versions": versions}
 
 
-def _right(user: str, reads: str, writes: str, role: str, **more: Any) -> Json:
-    return {"user": user, "reads": reads, "writes": writes, "roles": [role], **more}
+def _make_permission_row(user: str, reads: str, writes: str, role: str, **extra: Any) -> Json:
+    return {"user": user, "reads": reads, "writes": writes, "roles": [role], **extra}
 
 
-RIGHTS: Json = {
+PERMISSIONS_RESPONSE: Json = {
     "rights": [
-        _right("deploy", "ALL", "ALL", "prod-write", last_seen=at("10:52")),
-        _right("ops", "ALL", "ALL", "root", last_seen=at("10:22")),
-        _right("mara", "ALL", "NOTHING", "prod-read", last_seen=at("17:02", 18)),
-        _right("app", "PART", "NOTHING", "flags-read", reads_below=[key("/prod/flags/")]),
+        _make_permission_row(
+            "deploy", "ALL", "ALL", "prod-write", last_seen=make_timestamp("10:52")
+        ),
+        _make_permission_row("ops", "ALL", "ALL", "root", last_seen=make_timestamp("10:22")),
+        _make_permission_row(
+            "mara", "ALL", "NOTHING", "prod-read", last_seen=make_timestamp("17:02", 18)
+        ),
+        _make_permission_row(
+            "app", "PART", "NOTHING", "flags-read", reads_below=[encode_base64("/prod/flags/")]
+        ),
     ],
     "users": "9",
 }
 
 
-def _waiter(name: str, lease: int, user: str, address: str, time: str, left: int) -> Json:
-    writer = {"user": user, "address": address, "time": at(time), "revision": "48120000"}
-    place = {"key": key(f"{name}/{lease:x}"), "lease": str(lease), "left": str(left)}
-    return place | {"writer": writer}
+def _make_lock_waiter(name: str, lease: int, user: str, address: str, time: str, ttl: int) -> Json:
+    writer = {
+        "user": user,
+        "address": address,
+        "time": make_timestamp(time),
+        "revision": "48120000",
+    }
+    waiter = {"key": encode_base64(f"{name}/{lease:x}"), "lease": str(lease), "left": str(ttl)}
+    return waiter | {"writer": writer}
 
 
 LOCKS = [
     {
-        "name": key("/locks/deploy"),
-        "holder": _waiter("/locks/deploy", 1, "deploy", "10.0.1.20", "10:06", 845),
+        "name": encode_base64("/locks/deploy"),
+        "holder": _make_lock_waiter("/locks/deploy", 1, "deploy", "10.0.1.20", "10:06", 845),
         "waiting": [
-            _waiter("/locks/deploy", 4, "mara", "10.0.1.21", "10:13", 600),
-            _waiter("/locks/deploy", 2, "ops", "10.0.1.22", "10:20", 600),
+            _make_lock_waiter("/locks/deploy", 4, "mara", "10.0.1.21", "10:13", 600),
+            _make_lock_waiter("/locks/deploy", 2, "ops", "10.0.1.22", "10:20", 600),
         ],
     },
     {
-        "name": key("/locks/migrate"),
-        "holder": _waiter("/locks/migrate", 3, "app", "10.0.3.4", "10:21", 40),
-        "waiting": [_waiter("/locks/migrate", 5, "app", "10.0.3.5", "10:21", 40)],
+        "name": encode_base64("/locks/migrate"),
+        "holder": _make_lock_waiter("/locks/migrate", 3, "app", "10.0.3.4", "10:21", 40),
+        "waiting": [_make_lock_waiter("/locks/migrate", 5, "app", "10.0.3.5", "10:21", 40)],
     },
 ]
 
 
-def held(request: Json) -> Json:
+def make_leases_response(request: Json) -> Json:
     if not request.get("ending"):
-        return HELD | {"locks": LOCKS}
-    return {"leases": [lease for lease in HELD["leases"] if not lease.get("kept_alive")]}
+        return LEASES_RESPONSE | {"locks": LOCKS}
+    return {"leases": [lease for lease in LEASES_RESPONSE["leases"] if not lease.get("kept_alive")]}
 
 
-ANSWERS: Json = {
-    "insight/tree": tree,
-    "insight/versions": versions,
-    "insight/rights": RIGHTS,
-    "insight/held": held,
+RESPONSES: Json = {
+    "insight/tree": make_tree_response,
+    "insight/versions": make_versions_response,
+    "insight/rights": PERMISSIONS_RESPONSE,
+    "insight/held": make_leases_response,
     "auth/status": {"enabled": True, "authRevision": "12"},
-    "kv/range": {"header": {"revision": NOW_REVISION}},
+    "kv/range": {"header": {"revision": CURRENT_REVISION}},
 }

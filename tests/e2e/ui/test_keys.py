@@ -12,48 +12,48 @@ from kvorum.client import Client
 from kvorum.testing import Factory, Member
 
 if TYPE_CHECKING:
-    from tests.e2e.ui.browser import View
+    from tests.e2e.ui.browser import DashboardTab
 
-IMAGE = "<img src=x onerror=\"document.title='run'\">"
-ATTACK = f"{IMAGE}<script>document.title='run'</script>"
+XSS_IMAGE = "<img src=x onerror=\"document.title='run'\">"
+XSS_PAYLOAD = f"{XSS_IMAGE}<script>document.title='run'</script>"
 
 
 @pytest.fixture(scope="module")
-def written(kvorum_factory: Factory) -> Iterator[Member]:
+def writable_member(kvorum_factory: Factory) -> Iterator[Member]:
     """A member whose dashboard may write."""
     with kvorum_factory.member(ui="write") as member:
         yield member
 
 
 @pytest.fixture
-def db(written: Member) -> Iterator[Client[str]]:
-    with Client(written.url) as client:
+def db(writable_member: Member) -> Iterator[Client[str]]:
+    with Client(writable_member.url) as client:
         client.delete(start="", end=None)
         yield client
 
 
-def test_the_tree_pages_by_itself(
-    view: Callable[..., View], written: Member, db: Client[str]
+def test_key_tree_loads_more_rows_on_scroll(
+    open_tab: Callable[..., DashboardTab], writable_member: Member, db: Client[str]
 ) -> None:
     for number in range(450):
         db.put(f"/many/{number:03}", "v")
     db.put("/config", "{}")
-    shown = view(written.url)
-    asked: list[str] = []
-    shown.page.on("request", lambda request: asked.append(request.post_data or ""))
-    page = shown.open("#/keys")
+    tab = open_tab(writable_member.url)
+    requests: list[str] = []
+    tab.page.on("request", lambda request: requests.append(request.post_data or ""))
+    page = tab.open("#/keys")
     rows = page.locator(".tree tbody tr")
-    folder = page.get_by_role("link", name="/many/")
-    folder.focus()
-    folder.press("ArrowRight")
+    prefix_link = page.get_by_role("link", name="/many/")
+    prefix_link.focus()
+    prefix_link.press("ArrowRight")
     page.get_by_role("button", name="430 more").click()
     page.get_by_text("099", exact=True).scroll_into_view_if_needed()
     expect(rows).to_have_count(303)
-    assert not [request for request in asked if '"900"' in request]  # nobody has scrolled so far
+    assert not [request for request in requests if '"900"' in request]  # nobody has scrolled so far
     page.get_by_text("299", exact=True).scroll_into_view_if_needed()
     page.get_by_text("449", exact=True).scroll_into_view_if_needed()
     assert rows.count() == 452
-    folder.press("ArrowLeft")
+    prefix_link.press("ArrowLeft")
     page.get_by_text("449", exact=True).wait_for(state="detached")
     page.go_back()
     page.get_by_text("000", exact=True).wait_for()
@@ -68,14 +68,14 @@ def test_the_tree_pages_by_itself(
     page.get_by_role("link", name="config", exact=True).wait_for()
 
 
-def test_a_change_is_seen_as_it_comes(
-    view: Callable[..., View], written: Member, db: Client[str]
+def test_value_updates_live(
+    open_tab: Callable[..., DashboardTab], writable_member: Member, db: Client[str]
 ) -> None:
     db.put("/app/a.json", '{"max": 20}')
-    shown = view(written.url)
+    tab = open_tab(writable_member.url)
     frames: list[str | bytes] = []
-    shown.page.on("websocket", lambda socket: socket.on("framereceived", frames.append))
-    page = shown.open("#/keys?k=/app/a.json")
+    tab.page.on("websocket", lambda socket: socket.on("framereceived", frames.append))
+    page = tab.open("#/keys?k=/app/a.json")
     page.get_by_text('"max": 20').wait_for()
     db.put("/app/a.json", '{"max": 40}')
     page.get_by_text('"max": 40').wait_for()
@@ -85,11 +85,11 @@ def test_a_change_is_seen_as_it_comes(
     assert page.locator(".new b").inner_text() == "40"
 
 
-def test_nobody_overwrites_what_another_has_written(
-    view: Callable[..., View], written: Member, db: Client[str]
+def test_editor_does_not_overwrite_concurrent_write(
+    open_tab: Callable[..., DashboardTab], writable_member: Member, db: Client[str]
 ) -> None:
     db.put("/app/b", "one\ntwo")
-    page = view(written.url).open("#/keys?k=/app/b")
+    page = open_tab(writable_member.url).open("#/keys?k=/app/b")
     page.get_by_role("link", name="Edit").click()
     field = page.get_by_label("Value of /app/b")
     field.fill("one\nmine")
@@ -105,14 +105,14 @@ def test_nobody_overwrites_what_another_has_written(
     assert db.get("/app/b", default="").raw == b"one\nmine"
 
 
-def test_values_are_shown_and_never_run(
-    view: Callable[..., View], written: Member, db: Client[str]
+def test_keys_and_values_are_displayed_but_never_executed(
+    open_tab: Callable[..., DashboardTab], writable_member: Member, db: Client[str]
 ) -> None:
-    db.put(f"/x/{IMAGE}", ATTACK)
+    db.put(f"/x/{XSS_IMAGE}", XSS_PAYLOAD)
     db.put(b"/x/\xff\x00\\x41", b"\x00\x01text")
     db.put("/x/y.yaml", "a: 1\nb:\n  - 2")
-    page = view(written.url).open("#/keys?open=/x/")
-    page.get_by_role("link", name=IMAGE).click()
+    page = open_tab(writable_member.url).open("#/keys?open=/x/")
+    page.get_by_role("link", name=XSS_IMAGE).click()
     page.locator(".code", has_text="onerror").wait_for()
     assert "run" not in page.title()
     page.get_by_role("link", name="\\xff\\x00\\x5cx41").click()
@@ -122,28 +122,30 @@ def test_values_are_shown_and_never_run(
     page.get_by_text("13 B, YAML").wait_for()
 
 
-def test_an_empty_cluster_says_how_to_begin(
-    view: Callable[..., View], written: Member, db: Client[str]
+def test_empty_state_is_shown_until_first_key(
+    open_tab: Callable[..., DashboardTab], writable_member: Member, db: Client[str]
 ) -> None:
-    shown = view(written.url)
-    page = shown.open("#/keys")
+    tab = open_tab(writable_member.url)
+    page = tab.open("#/keys")
     page.get_by_role("heading", name="No keys yet").wait_for()
-    shown.keep("keys-empty")
+    tab.screenshot_and_check("keys-empty")
     db.put("/hello", "world")
     page.get_by_role("link", name="/hello").wait_for(timeout=15_000)
 
 
-def test_locks_are_shown_with_those_who_wait(
-    view: Callable[..., View], written: Member, db: Client[str]
+def test_leases_page_shows_lock_holder_and_waiters(
+    open_tab: Callable[..., DashboardTab], writable_member: Member, db: Client[str]
 ) -> None:
     with db.lock("/locks/deploy"):
-        page = view(written.url).open("#/leases")
+        page = open_tab(writable_member.url).open("#/leases")
         row = page.get_by_role("row", name="/locks/deploy").first
         assert "127.0.0.1" in row.inner_text()
         assert "nobody" in row.inner_text()
 
 
-def test_who_may_not_read_is_told_why(view: Callable[..., View], kvorum_factory: Factory) -> None:
+def test_missing_read_permission_is_explained(
+    open_tab: Callable[..., DashboardTab], kvorum_factory: Factory
+) -> None:
     with kvorum_factory.member(bcrypt_cost=4) as member, Client(member.url) as db:
         db.put("/app/a", "1")
         db.put("/prod/a", "2")
@@ -153,8 +155,8 @@ def test_who_may_not_read_is_told_why(view: Callable[..., View], kvorum_factory:
             db.auth.grant_role(name, name)
         db.auth.grant_permission("dev", "read", prefix="/app/")
         db.auth.enable()
-        shown = view(member.url)
-        page = shown.open("#/keys?below=/prod/")
+        tab = open_tab(member.url)
+        page = tab.open("#/keys?below=/prod/")
         page.get_by_label("User").fill("dev")
         page.get_by_label("Password").fill("dev")
         page.get_by_role("button", name="Log in").click()
@@ -164,7 +166,7 @@ def test_who_may_not_read_is_told_why(view: Callable[..., View], kvorum_factory:
         ).wait_for()
         command = "kvorumctl role grant-permission dev read /prod/ --prefix"
         assert command in page.locator(".command").inner_text()
-        shown.keep("keys-refused")
+        tab.screenshot_and_check("keys-refused")
         page.get_by_role("link", name="Go to /app/").click()
         page.get_by_role("link", name="a", exact=True).click()
         page.locator(".code", has_text="1").wait_for()

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.e2e.ui.answers import QUIET, TROUBLE, cluster
+from tests.e2e.ui.answers import DEGRADED_TIME, HEALTHY_TIME, make_cluster_responses
 
 if TYPE_CHECKING:
-    from tests.e2e.ui.browser import View
+    from tests.e2e.ui.browser import DashboardTab
 
-PAGES = {
+PAGE_FRAGMENTS = {
     "overview": "#/",
     "keys": "#/keys?open=/app/config/regions/%0A/prod/%0A/registry/"
     "&k=/app/config/database.json&v=14&vs=13",
@@ -27,23 +27,25 @@ PAGES = {
 }
 
 
-STATES = {"quiet": QUIET, "trouble": TROUBLE}
+STATE_TIMES = {"quiet": HEALTHY_TIME, "trouble": DEGRADED_TIME}
 
 
-@pytest.mark.parametrize("state", STATES)
-def test_each_page(view: Callable[..., View], axe: str, state: str) -> None:
-    odd = state == "trouble"
-    shown = view(dark=odd)
-    shown.give(cluster(odd=odd), STATES[state])
-    for page, address in PAGES.items():
-        shown.open(address)
+@pytest.mark.parametrize("state", STATE_TIMES)
+def test_every_page_fits_viewport_and_is_accessible(
+    open_tab: Callable[..., DashboardTab], axe: str, state: str
+) -> None:
+    degraded = state == "trouble"
+    tab = open_tab(dark=degraded)
+    tab.mock_responses(make_cluster_responses(degraded=degraded), STATE_TIMES[state])
+    for page, fragment in PAGE_FRAGMENTS.items():
+        tab.open(fragment)
         # In trouble there is all that is there on quiet days, and more.
-        shown.keep(f"{page}-{state}", axe if odd else "")
+        tab.screenshot_and_check(f"{page}-{state}", axe if degraded else "")
 
 
-def test_the_overview_needs_no_scrolling(view: Callable[..., View]) -> None:
-    shown = view()
-    answers = cluster(odd=True)
-    answers["insight/diagnose"]["members"] *= 2
-    shown.give(answers, TROUBLE)
-    assert shown.open().evaluate("document.documentElement.scrollHeight") <= 900
+def test_overview_fits_without_scrolling(open_tab: Callable[..., DashboardTab]) -> None:
+    tab = open_tab()
+    responses = make_cluster_responses(degraded=True)
+    responses["insight/diagnose"]["members"] *= 2
+    tab.mock_responses(responses, DEGRADED_TIME)
+    assert tab.open().evaluate("document.documentElement.scrollHeight") <= 900

@@ -17,107 +17,114 @@ import pytest
 from kvorum import Client
 from kvorum.client.errors import Error
 from kvorum.testing import Cluster, Factory
-from tests.e2e.ui.calls import PASSWORD, ask, check_users
-from tests.harness.need import need
+from tests.e2e.ui.calls import PASSWORD, call_gateway, enable_auth
+from tests.harness.need import require_prerequisite
 from tests.harness.wait import wait_for
 
 pytest.importorskip("playwright", reason="no Playwright: make setup")
 
 from playwright.sync_api import Locator, expect
 
-from tests.e2e.ui.browser import PICTURES, PROGRAM, View, chromium
+from tests.e2e.ui.browser import CHROMIUM_PATH, SCREENSHOT_DIR, DashboardTab, launch_chromium
 
-QUOTA: Final = 64 << 20
-FILLED: Final = 1 << 20
+QUOTA_BYTES: Final = 64 << 20
+FILL_VALUE_BYTES: Final = 1 << 20
 """Bytes that are written at once to fill the database, five times a second."""
 
 
-class Work:
+class BackgroundWorker:
     """Something that a user does in a thread again and again, however it is answered, with a
-    ``pause`` of some seconds in between."""
+    ``interval`` of some seconds in between."""
 
     def __init__(
-        self, cluster: Cluster, user: str, step: Callable[[Client], object], *, pause: float = 0.0
+        self,
+        cluster: Cluster,
+        user: str,
+        step: Callable[[Client], object],
+        *,
+        interval: float = 0.0,
     ) -> None:
         self._client = Client(cluster.endpoints, user=user, password=PASSWORD)
         self._step = step
-        self._pause = pause
-        self._ended = threading.Event()
+        self._interval = interval
+        self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run)
         self._thread.start()
 
     def _run(self) -> None:
-        while not self._ended.wait(self._pause):
+        while not self._stopped.wait(self._interval):
             with suppress(Error):
                 self._step(self._client)
 
-    def end(self) -> None:
-        self._ended.set()
+    def stop(self) -> None:
+        self._stopped.set()
         self._thread.join()
         self._client.close()
 
 
-class Overview:
+class OverviewPage:
     """The page, with what was asked of it so far."""
 
-    def __init__(self, view: View) -> None:
-        self.view = view
-        self.page = view.page
-        self.lines: list[str] = []
+    def __init__(self, tab: DashboardTab) -> None:
+        self.tab = tab
+        self.page = tab.page
+        self.report_rows: list[str] = []
 
-    def fact(self, name: str) -> Locator:
+    def find_fact(self, name: str) -> Locator:
         """A part of the line at the top."""
         return self.page.locator(f".facts .{name}")
 
-    def first(self, table: str) -> Locator:
+    def find_first_row(self, table: str) -> Locator:
         """The first row of a table."""
         return self.page.locator(f'table[aria-label="{table}"] tbody tr').first
 
     @property
-    def to_do(self) -> Locator:
+    def findings(self) -> Locator:
         return self.page.locator(".do-now .findings")
 
-    def asked(
-        self, question: str, cause: Callable[[], object], *answers: tuple[Locator, str]
+    def measure_detection(
+        self, question: str, inject: Callable[[], object], *expected: tuple[Locator, str]
     ) -> None:
-        """Cause the fault that the docstring of ``cause`` names, and wait until each text stands in
+        """Cause the fault that the docstring of ``inject`` names, and wait until each text stands in
         its place, where it did not stand before."""
-        for place, text in answers:
-            expect(place.filter(has_text=re.compile(text))).to_have_count(0)
-        cause()
-        began = monotonic()
-        said = []
-        for place, text in answers:
-            found = place.filter(has_text=re.compile(text))
-            expect(found.first).to_be_visible()
-            match = re.search(text, found.first.inner_text())
-            said.append(match[0] if match else text)
-        seconds = monotonic() - began
-        self.lines.append(f"| {question} | {cause.__doc__} | {'; '.join(said)} | {seconds:.1f} |")
+        for locator, pattern in expected:
+            expect(locator.filter(has_text=re.compile(pattern))).to_have_count(0)
+        inject()
+        started_at = monotonic()
+        texts = []
+        for locator, pattern in expected:
+            matches = locator.filter(has_text=re.compile(pattern))
+            expect(matches.first).to_be_visible()
+            match = re.search(pattern, matches.first.inner_text())
+            texts.append(match[0] if match else pattern)
+        seconds = monotonic() - started_at
+        self.report_rows.append(
+            f"| {question} | {inject.__doc__} | {'; '.join(texts)} | {seconds:.1f} |"
+        )
 
-    def write(self) -> None:
-        head = "| question | fault | answer | seconds |\n| --- | --- | --- | --- |"
-        table = "\n".join([head, *self.lines]) + "\n"
-        (PICTURES / "questions.md").write_text(table)
+    def write_report(self) -> None:
+        header = "| question | fault | answer | seconds |\n| --- | --- | --- | --- |"
+        table = "\n".join([header, *self.report_rows]) + "\n"
+        (SCREENSHOT_DIR / "questions.md").write_text(table)
         print(f"\n{table}")
 
 
 @contextmanager
-def overview(url: str) -> Iterator[Overview]:
+def open_overview(url: str) -> Iterator[OverviewPage]:
     """The overview of a member, for root."""
-    PICTURES.mkdir(parents=True, exist_ok=True)
-    with chromium() as browser:
-        view = View(browser, url)
-        page = view.open()
+    SCREENSHOT_DIR.mkdir(parents=True, exist_ok=True)
+    with launch_chromium() as browser:
+        tab = DashboardTab(browser, url)
+        page = tab.open()
         page.get_by_label("User").fill("root")
         page.get_by_label("Password").fill(PASSWORD)
         page.get_by_role("button", name="Log in").click()
         expect(page.get_by_role("heading", level=1)).to_have_text("Writes work")
-        yield Overview(view)
-        view.close()
+        yield OverviewPage(tab)
+        tab.close()
 
 
-def damage(archive: Path) -> None:
+def corrupt_archive(archive: Path) -> None:
     """Overwrite the middle of all backups."""
     files = [path for path in archive.rglob("*") if path.is_file() and path.stat().st_size > 1000]
     assert files
@@ -128,159 +135,188 @@ def damage(archive: Path) -> None:
         path.write_bytes(content)
 
 
-class Faults:
+class FaultInjector:
     """Ways to harm a cluster. What the docstrings say is in the table."""
 
     def __init__(self, cluster: Cluster, archive: Path) -> None:
-        self.here, self.odd, self.lost = cluster.members
+        self.healthy_member, self.slow_member, self.killed_member = cluster.members
         self._cluster = cluster
         self._archive = archive
-        self._token = check_users(self.here, "app", "deploy")
+        self._token = enable_auth(self.healthy_member, "app", "deploy")
         for user in ("app", "deploy"):
-            ask(self.here, "auth/user/grant", {"user": user, "role": "root"}, token=self._token)
-        self._numbers = count()
-        self._deploy = Client(self.here.endpoint, user="deploy", password=PASSWORD)
-        self._deploy.put("/app/config", "x" * 300_000)
-        self._usual = Work(
+            call_gateway(
+                self.healthy_member,
+                "auth/user/grant",
+                {"user": user, "role": "root"},
+                token=self._token,
+            )
+        self._counter = count()
+        self._deploy_client = Client(self.healthy_member.endpoint, user="deploy", password=PASSWORD)
+        self._deploy_client.put("/app/config", "x" * 300_000)
+        self._baseline_worker = BackgroundWorker(
             cluster,
             "deploy",
-            lambda db: db.put(f"/prod/{next(self._numbers) % 50}", "x"),
-            pause=0.02,
+            lambda db: db.put(f"/prod/{next(self._counter) % 50}", "x"),
+            interval=0.02,
         )
-        self._work: Work | None = None
+        self._fault_worker: BackgroundWorker | None = None
 
-    def stop(self) -> None:
+    def stop_extra_load(self) -> None:
         """End what goes on."""
-        if self._work is not None:
-            self._work.end()
-        self._work = None
+        if self._fault_worker is not None:
+            self._fault_worker.stop()
+        self._fault_worker = None
 
     def close(self) -> None:
-        self.stop()
-        self._usual.end()
-        self._deploy.close()
+        self.stop_extra_load()
+        self._baseline_worker.stop()
+        self._deploy_client.close()
 
-    def backup(self) -> Any:
+    def get_backup_report(self) -> Any:
         """What the member says that takes the backups."""
-        reports = ask(self.here, "insight/backups", token=self._token)["reports"]
-        return next((one for one in reports if one.get("taking")), {})
+        reports = call_gateway(self.healthy_member, "insight/backups", token=self._token)["reports"]
+        return next((report for report in reports if report.get("taking")), {})
 
-    def deletes(self) -> None:
+    def delete_keys(self) -> None:
         """a user deletes 50 keys"""
-        self._deploy.delete(prefix="/prod/")
+        self._deploy_client.delete(prefix="/prod/")
 
-    def leases(self) -> None:
+    def put_leased_key(self) -> None:
         """a lock is taken for ten minutes"""
-        self._deploy.put("/locks/deploy", "mine", ttl=600)
+        self._deploy_client.put("/locks/deploy", "mine", ttl=600)
 
-    def floods(self) -> None:
+    def flood_with_reads(self) -> None:
         """a client reads a value of 300 KB as fast as it can"""
-        self._work = Work(self._cluster, "app", lambda db: db.get("/app/config"))
-
-    def grows(self) -> None:
-        """a value of 1.4 MB is written"""
-        self._deploy.put("/app/sessions/1", "x" * 1_400_000)
-
-    def fills(self) -> None:
-        """5 MB a second are written, with a quota of 64 MiB"""
-        self._work = Work(
-            self._cluster,
-            "app",
-            lambda db: db.put(f"/large/{next(self._numbers)}", "x" * FILLED),
-            pause=0.2,
+        self._fault_worker = BackgroundWorker(
+            self._cluster, "app", lambda db: db.get("/app/config")
         )
 
-    def spoils(self) -> None:
+    def put_large_value(self) -> None:
+        """a value of 1.4 MB is written"""
+        self._deploy_client.put("/app/sessions/1", "x" * 1_400_000)
+
+    def fill_database(self) -> None:
+        """5 MB a second are written, with a quota of 64 MiB"""
+        self._fault_worker = BackgroundWorker(
+            self._cluster,
+            "app",
+            lambda db: db.put(f"/large/{next(self._counter)}", "x" * FILL_VALUE_BYTES),
+            interval=0.2,
+        )
+
+    def corrupt_backups(self) -> None:
         """the backup in the archive is damaged, and a test finds that"""
-        damage(self._archive)
-        ask(self.here, "insight/backups", {"wish": "TEST"}, token=self._token)
-        wait_for(lambda: self.backup().get("damage"), "a test", timeout=300)
+        corrupt_archive(self._archive)
+        call_gateway(self.healthy_member, "insight/backups", {"wish": "TEST"}, token=self._token)
+        wait_for(lambda: self.get_backup_report().get("damage"), "a test", timeout=300)
 
-    def slows(self) -> None:
+    def slow_down_disk(self) -> None:
         """each write to m2's disk takes 500 ms"""
-        self.odd.slow_disk(0.5)
+        self.slow_member.slow_disk(0.5)
 
-    def fails(self) -> None:
+    def kill_member(self) -> None:
         """m3 is killed"""
-        self.lost.kill()
+        self.killed_member.kill()
 
-    def fails_too(self) -> None:
+    def kill_another_member(self) -> None:
         """m2 is killed, too"""
-        self.odd.kill()
+        self.slow_member.kill()
 
 
-def ask_about_load(shown: Overview, faults: Faults) -> None:
+def check_workload_diagnosis(overview: OverviewPage, faults: FaultInjector) -> None:
     """The questions about what clients do."""
-    changes = shown.page.locator(".changes li")
+    changes = overview.page.locator(".changes li")
     deleted = r"deploy deleted \d+ keys under /prod/"
-    shown.asked("What has changed in the last hour?", faults.deletes, (changes, deleted))
-    shown.asked("What expires next?", faults.leases, (shown.first("Expires next"), "/locks/deploy"))
-    shown.asked("Who sends the most?", faults.floods, (shown.first("Busiest clients"), "app"))
-    faults.stop()
-    shown.asked("What grows?", faults.grows, (shown.first("Fastest growth"), "/app/sessions/"))
+    overview.measure_detection(
+        "What has changed in the last hour?", faults.delete_keys, (changes, deleted)
+    )
+    overview.measure_detection(
+        "What expires next?",
+        faults.put_leased_key,
+        (overview.find_first_row("Expires next"), "/locks/deploy"),
+    )
+    overview.measure_detection(
+        "Who sends the most?",
+        faults.flood_with_reads,
+        (overview.find_first_row("Busiest clients"), "app"),
+    )
+    faults.stop_extra_load()
+    overview.measure_detection(
+        "What grows?",
+        faults.put_large_value,
+        (overview.find_first_row("Fastest growth"), "/app/sessions/"),
+    )
 
 
-def ask_about_disks(shown: Overview, faults: Faults) -> None:
+def check_storage_diagnosis(overview: OverviewPage, faults: FaultInjector) -> None:
     """The questions about what is stored."""
-    shown.asked(
+    overview.measure_detection(
         "Which one is the odd one, and why?",
-        faults.slows,
-        (shown.view.row("Members", "m2").locator(".marked"), r"\d+\sms"),
-        (shown.to_do, r"m2's disk is slow\..*"),
+        faults.slow_down_disk,
+        (overview.tab.find_row("Members", "m2").locator(".marked"), r"\d+\sms"),
+        (overview.findings, r"m2's disk is slow\..*"),
     )
-    faults.odd.slow_disk(0)
-    shown.asked("When is it full?", faults.fills, (shown.fact("space"), r"full in \d+\s\w+"))
-    faults.stop()
-    shown.asked(
+    faults.slow_member.slow_disk(0)
+    overview.measure_detection(
+        "When is it full?", faults.fill_database, (overview.find_fact("space"), r"full in \d+\s\w+")
+    )
+    faults.stop_extra_load()
+    overview.measure_detection(
         "How old is the last tested backup?",
-        faults.spoils,
-        (shown.to_do, r"The newest backup cannot be restored\."),
+        faults.corrupt_backups,
+        (overview.findings, r"The newest backup cannot be restored\."),
     )
 
 
-def ask_about_members(shown: Overview, faults: Faults) -> None:
+def check_quorum_diagnosis(overview: OverviewPage, faults: FaultInjector) -> None:
     """The questions about who is left."""
-    survives = shown.fact("failures")
-    shown.asked(
-        "How many more members may fail?", faults.fails, (survives, "Cannot survive a failure")
+    fault_tolerance = overview.find_fact("failures")
+    overview.measure_detection(
+        "How many more members may fail?",
+        faults.kill_member,
+        (fault_tolerance, "Cannot survive a failure"),
     )
-    faults.lost.restart()
-    expect(survives).to_contain_text("Survives one failure")
-    expect(shown.to_do).not_to_contain_text("m3 is not responding")
-    shown.asked(
+    faults.killed_member.restart()
+    expect(fault_tolerance).to_contain_text("Survives one failure")
+    expect(overview.findings).not_to_contain_text("m3 is not responding")
+    overview.measure_detection(
         "What should I do now?",
-        faults.fails,
-        (shown.to_do, r"m3 is not responding\."),
-        (shown.to_do, "Start it in the same way as before"),
+        faults.kill_member,
+        (overview.findings, r"m3 is not responding\."),
+        (overview.findings, "Start it in the same way as before"),
     )
-    shown.asked("Can I write now?", faults.fails_too, (shown.fact("writes"), "Writes are refused"))
+    overview.measure_detection(
+        "Can I write now?",
+        faults.kill_another_member,
+        (overview.find_fact("writes"), "Writes are refused"),
+    )
     # Whoever has taken the backups may be gone, and what it has said is not.
-    expect(shown.page.locator(".facts .backup")).to_contain_text("backup")
+    expect(overview.page.locator(".facts .backup")).to_contain_text("backup")
 
 
-def test_ten_questions(tmp_path: Path) -> None:
-    need(PROGRAM is not None, "no chromium: apt-get install chromium")
+def test_overview_answers_ten_outage_questions(tmp_path: Path) -> None:
+    require_prerequisite(CHROMIUM_PATH is not None, "no chromium: apt-get install chromium")
     archive = tmp_path / "archive"
     archive.mkdir()
     settings: Any = {
-        "quota_backend_bytes": QUOTA,
+        "quota_backend_bytes": QUOTA_BYTES,
         "backup_to": archive.as_uri(),
         "unsafe_no_fsync": False,
     }
     with (
         Factory() as factory,
         factory.cluster(3, **settings) as cluster,
-        closing(Faults(cluster, archive)) as faults,
+        closing(FaultInjector(cluster, archive)) as faults,
     ):
-        wait_for(lambda: faults.backup().get("tested"), "a tested backup", timeout=300)
-        with overview(faults.here.url) as shown:
-            expect(shown.fact("backup")).to_contain_text("tested")
+        wait_for(lambda: faults.get_backup_report().get("tested"), "a tested backup", timeout=300)
+        with open_overview(faults.healthy_member.url) as overview:
+            expect(overview.find_fact("backup")).to_contain_text("tested")
             try:
-                ask_about_load(shown, faults)
-                ask_about_disks(shown, faults)
-                ask_about_members(shown, faults)
+                check_workload_diagnosis(overview, faults)
+                check_storage_diagnosis(overview, faults)
+                check_quorum_diagnosis(overview, faults)
             finally:
-                shown.page.screenshot(path=PICTURES / "questions.png", full_page=True)
-                shown.write()
-        assert len(shown.lines) == 10
-        assert not shown.view.complaints
+                overview.page.screenshot(path=SCREENSHOT_DIR / "questions.png", full_page=True)
+                overview.write_report()
+        assert len(overview.report_rows) == 10
+        assert not overview.tab.errors

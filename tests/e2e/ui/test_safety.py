@@ -9,15 +9,21 @@ from typing import TYPE_CHECKING
 from playwright.sync_api import expect
 
 from kvorum.testing import Cluster, Member
-from tests.e2e.ui.answers import TROUBLE, Json, cluster, event, key
-from tests.e2e.ui.calls import PASSWORD, ask, check_users, get, put
+from tests.e2e.ui.answers import (
+    DEGRADED_TIME,
+    Json,
+    encode_base64,
+    make_cluster_responses,
+    make_event,
+)
+from tests.e2e.ui.calls import PASSWORD, call_gateway, enable_auth, get_kvs, put_key
 
 if TYPE_CHECKING:
-    from tests.e2e.ui.browser import View
+    from tests.e2e.ui.browser import DashboardTab
 
-Opens = Callable[..., "View"]
+TabFactory = Callable[..., "DashboardTab"]
 
-HOSTILE = """async (member) => {
+CROSS_ORIGIN_ATTACK = """async (member) => {
   const request = JSON.stringify({ key: btoa("secret"), value: btoa("stolen") });
   const learnt = [];
   const attempt = async (work) => {
@@ -54,95 +60,109 @@ HOSTILE = """async (member) => {
 }"""
 
 
-def test_a_page_of_another_origin(view: Opens, alone: Member) -> None:
+def test_cross_origin_page_cannot_read_or_write(open_tab: TabFactory, fresh_member: Member) -> None:
     """Even where no users are checked: whoever looks after a member also visits other pages."""
-    put(alone, "secret", "kept")
-    shown = view(alone.url)
-    elsewhere = "http://localhost:9/"
-    shown.page.route(elsewhere, lambda route: route.fulfill(body="<p>Win a prize"))
-    shown.page.goto(elsewhere)
-    assert shown.page.evaluate(HOSTILE, alone.url) == []
-    assert get(alone, "secret")[0]["value"] == key("kept")
-    shown.complaints.clear()  # the browser has told that page what it may not
+    put_key(fresh_member, "secret", "kept")
+    tab = open_tab(fresh_member.url)
+    attacker_url = "http://localhost:9/"
+    tab.page.route(attacker_url, lambda route: route.fulfill(body="<p>Win a prize"))
+    tab.page.goto(attacker_url)
+    assert tab.page.evaluate(CROSS_ORIGIN_ATTACK, fresh_member.url) == []
+    assert get_kvs(fresh_member, "secret")[0]["value"] == encode_base64("kept")
+    tab.errors.clear()  # the browser has told that page what it may not
 
 
-def test_texts_that_would_like_to_be_code(view: Opens) -> None:
-    code = "<img src=x onerror=alert(1)><script>alert(2)</script>"
+def test_markup_in_responses_is_not_executed(open_tab: TabFactory) -> None:
+    payload = "<img src=x onerror=alert(1)><script>alert(2)</script>"
     link = "javascript:alert(3)"
-    answers = cluster(odd=True)
-    answers["insight/events"] = {"events": [event("10:44", code)]}
-    odd: Json = {"severity": "FAILING", "fault": code, "link": link, "member": code}
-    answers["insight/diagnose"] = {
-        "facts": [{"answer": code}],
-        "findings": [odd],
-        "members": [{"id": "1", "name": code, "state": "LEADER", "client_urls": [link]}],
+    responses = make_cluster_responses(degraded=True)
+    responses["insight/events"] = {"events": [make_event("10:44", payload)]}
+    finding: Json = {"severity": "FAILING", "fault": payload, "link": link, "member": payload}
+    responses["insight/diagnose"] = {
+        "facts": [{"answer": payload}],
+        "findings": [finding],
+        "members": [{"id": "1", "name": payload, "state": "LEADER", "client_urls": [link]}],
     }
-    answers["insight/space"] = {"prefixes": [{"prefix": key(code), "live": "1"}]}
-    shown = view()
-    shown.page.on("dialog", lambda dialog: shown.complaints.append(dialog.message))
-    shown.give(answers, TROUBLE)
-    page = shown.open()
-    expect(page.get_by_role("heading", level=1)).to_have_text(code)
-    expect(shown.row("Fastest growth", code)).to_be_visible()
+    responses["insight/space"] = {"prefixes": [{"prefix": encode_base64(payload), "live": "1"}]}
+    tab = open_tab()
+    tab.page.on("dialog", lambda dialog: tab.errors.append(dialog.message))
+    tab.mock_responses(responses, DEGRADED_TIME)
+    page = tab.open()
+    expect(page.get_by_role("heading", level=1)).to_have_text(payload)
+    expect(tab.find_row("Fastest growth", payload)).to_be_visible()
     assert page.locator("img, main script, [href^=javascript]").count() == 0
-    page.get_by_role("link", name=code).first.click()
-    expect(page.get_by_role("heading", name="compared to the others")).to_contain_text(code)
+    page.get_by_role("link", name=payload).first.click()
+    expect(page.get_by_role("heading", name="compared to the others")).to_contain_text(payload)
     assert page.locator("img, main script, [href^=javascript]").count() == 0
 
 
-def test_names_that_reverse_their_letters(view: Opens) -> None:
-    answers = cluster(odd=True)
-    answers["insight/events"] = {"events": [event("10:44", "\u202egnp.app was added")]}
-    answers["insight/space"] = {"prefixes": [{"prefix": key("/\u202egnp"), "live": "1"}]}
-    shown = view()
-    shown.give(answers, TROUBLE)
-    page = shown.open()
-    expect(shown.row("Fastest growth", "/\\xe2\\x80\\xaegnp")).to_be_visible()
+def test_bidi_overrides_are_escaped(open_tab: TabFactory) -> None:
+    responses = make_cluster_responses(degraded=True)
+    responses["insight/events"] = {"events": [make_event("10:44", "\u202egnp.app was added")]}
+    responses["insight/space"] = {
+        "prefixes": [{"prefix": encode_base64("/\u202egnp"), "live": "1"}]
+    }
+    tab = open_tab()
+    tab.mock_responses(responses, DEGRADED_TIME)
+    page = tab.open()
+    expect(tab.find_row("Fastest growth", "/\\xe2\\x80\\xaegnp")).to_be_visible()
     expect(page.get_by_text("\\u202egnp.app was added")).to_be_visible()
 
 
-def test_users_and_those_who_are_none(view: Opens, alone: Member) -> None:
-    token = check_users(alone, "ops")
-    put(alone, "/prod/secret", "hidden", token=token)
-    shown = view(alone.url)
-    page = shown.open("#/members")
+def test_unprivileged_and_anonymous_users_see_no_keys(
+    open_tab: TabFactory, fresh_member: Member
+) -> None:
+    token = enable_auth(fresh_member, "ops")
+    put_key(fresh_member, "/prod/secret", "hidden", token=token)
+    tab = open_tab(fresh_member.url)
+    page = tab.open("#/members")
     page.get_by_label("User").fill("ops")
     page.get_by_label("Password").fill(PASSWORD)
     page.get_by_role("button", name="Log in").click()
     page.get_by_role("link", name="Overview").click()
-    expect(shown.row("Members", alone.name)).to_contain_text("leader")
+    expect(tab.find_row("Members", fresh_member.name)).to_contain_text("leader")
     # A user without a role sees how the cluster is, but no key.
     expect(page.get_by_text("ops does not have permission to see this").first).to_be_visible()
     assert "/prod/" not in page.content()
     # The link leads whoever finds it to the login.
-    thief = view(alone.url)
-    thief.open(page.url.partition("/ui/")[2])
-    expect(thief.page.get_by_role("heading", level=1)).to_contain_text("Log in")
-    expect(thief.page.get_by_text("leader")).to_have_count(0)
+    anonymous_tab = open_tab(fresh_member.url)
+    anonymous_tab.open(page.url.partition("/ui/")[2])
+    expect(anonymous_tab.page.get_by_role("heading", level=1)).to_contain_text("Log in")
+    expect(anonymous_tab.page.get_by_text("leader")).to_have_count(0)
 
 
-def test_a_login_without_a_quorum(view: Opens, kvorum_cluster: Cluster) -> None:
-    one, *others = kvorum_cluster.members
-    token = check_users(one, "ops")
-    put(one, "/prod/secret", "hidden", token=token)
-    get(one, "/prod/secret", token=token)  # so that this member has applied it all
+def test_login_without_quorum_grants_only_diagnostics(
+    open_tab: TabFactory, kvorum_cluster: Cluster
+) -> None:
+    survivor, *others = kvorum_cluster.members
+    token = enable_auth(survivor, "ops")
+    put_key(survivor, "/prod/secret", "hidden", token=token)
+    get_kvs(survivor, "/prod/secret", token=token)  # so that this member has applied it all
     for other in others:
         other.kill()
-    shown = view(one.url)
-    page = shown.open()
+    tab = open_tab(survivor.url)
+    page = tab.open()
     page.get_by_label("User").fill("ops")
     page.get_by_label("Password").fill(PASSWORD)
     page.get_by_role("button", name="Log in").click()
     expect(page.get_by_role("heading", level=1)).to_have_text("Writes are refused")
-    expect(shown.row("Members", one.name)).to_be_visible()
+    expect(tab.find_row("Members", survivor.name)).to_be_visible()
     # The token that it got is worth nothing for keys, even those of root.
-    guest = ask(one, "insight/visit", {"name": "root", "password": PASSWORD})["token"]
-    read = {"key": key("/prod/secret"), "serializable": True}
-    assert "kvs" in ask(one, "kv/range", read, token=token)
-    assert "user name is empty" in ask(one, "kv/range", read, token=guest)["message"]
-    assert "user name is empty" in ask(one, "maintenance/hash", token=guest)["message"]
-    wrong = ask(one, "insight/visit", {"name": "root", "password": "wrong"})
-    assert "authentication failed" in wrong["message"]
+    guest_token = call_gateway(survivor, "insight/visit", {"name": "root", "password": PASSWORD})[
+        "token"
+    ]
+    request = {"key": encode_base64("/prod/secret"), "serializable": True}
+    assert "kvs" in call_gateway(survivor, "kv/range", request, token=token)
+    assert (
+        "user name is empty"
+        in call_gateway(survivor, "kv/range", request, token=guest_token)["message"]
+    )
+    assert (
+        "user name is empty"
+        in call_gateway(survivor, "maintenance/hash", token=guest_token)["message"]
+    )
+    rejected = call_gateway(survivor, "insight/visit", {"name": "root", "password": "wrong"})
+    assert "authentication failed" in rejected["message"]
     # With a leader again it is over.
     others[0].restart()
-    assert "members" not in ask(one, "insight/members", token=guest)
+    assert "members" not in call_gateway(survivor, "insight/members", token=guest_token)

@@ -11,12 +11,12 @@ import pytest
 import kvorum
 from kvorum.testing import Factory, Member
 
-FILES = Path(kvorum.__file__).parent / "sidecar" / "ui"
-BUDGET = 300_000
+STATIC_DIR = Path(kvorum.__file__).parent / "sidecar" / "ui"
+MAX_TOTAL_BYTES = 300_000
 """Bytes over the wire, for all that any page needs."""
 
 
-def get(member: Member, path: str, method: str = "GET", **headers: str) -> HTTPResponse:
+def send_request(member: Member, path: str, method: str = "GET", **headers: str) -> HTTPResponse:
     """A response that was read to its end."""
     connection = HTTPConnection(member.host, member.port, timeout=60)
     connection.request(method, path, headers={k.replace("_", "-"): v for k, v in headers.items()})
@@ -26,12 +26,12 @@ def get(member: Member, path: str, method: str = "GET", **headers: str) -> HTTPR
     return response
 
 
-def size(response: HTTPResponse) -> int:
+def get_body_size(response: HTTPResponse) -> int:
     return len(response.body)  # type: ignore[attr-defined]
 
 
-def test_the_page_runs_no_code_but_its_own(host: Member) -> None:
-    response = get(host, "/ui/")
+def test_dashboard_has_strict_security_headers(shared_member: Member) -> None:
+    response = send_request(shared_member, "/ui/")
     policy = str(response.headers["Content-Security-Policy"])
     assert "default-src 'none'" in policy
     assert "unsafe" not in policy
@@ -43,22 +43,31 @@ def test_the_page_runs_no_code_but_its_own(host: Member) -> None:
     assert response.headers["Set-Cookie"] is None
 
 
-def test_all_files_together_are_small(host: Member) -> None:
-    served = [path for path in FILES.rglob("*") if path.suffix not in ("", ".txt")]
-    whole = 0
-    for path in served:
-        response = get(host, f"/ui/{path.relative_to(FILES)}", Accept_Encoding="gzip")
+def test_total_size_is_within_budget(shared_member: Member) -> None:
+    paths = [path for path in STATIC_DIR.rglob("*") if path.suffix not in ("", ".txt")]
+    total = 0
+    for path in paths:
+        response = send_request(
+            shared_member, f"/ui/{path.relative_to(STATIC_DIR)}", Accept_Encoding="gzip"
+        )
         assert response.status == 200, path
-        whole += size(response)
-    assert whole < BUDGET
+        total += get_body_size(response)
+    assert total < MAX_TOTAL_BYTES
 
 
-def test_a_file_is_sent_once(host: Member) -> None:
-    first = get(host, "/ui/app.js")
-    assert size(first) == (FILES / "app.js").stat().st_size
-    assert get(host, "/ui/app.js", Accept_Encoding="gzip;q=0").headers["Content-Encoding"] is None
-    again = get(host, "/ui/app.js", If_None_Match=str(first.headers["ETag"]))
-    assert (again.status, size(again)) == (304, 0)
+def test_matching_etag_returns_not_modified(shared_member: Member) -> None:
+    first = send_request(shared_member, "/ui/app.js")
+    assert get_body_size(first) == (STATIC_DIR / "app.js").stat().st_size
+    assert (
+        send_request(shared_member, "/ui/app.js", Accept_Encoding="gzip;q=0").headers[
+            "Content-Encoding"
+        ]
+        is None
+    )
+    revalidated = send_request(
+        shared_member, "/ui/app.js", If_None_Match=str(first.headers["ETag"])
+    )
+    assert (revalidated.status, get_body_size(revalidated)) == (304, 0)
 
 
 @pytest.mark.parametrize(
@@ -71,10 +80,12 @@ def test_a_file_is_sent_once(host: Member) -> None:
         ("POST", "/ui/", 405),
     ],
 )
-def test_what_is_not_there(host: Member, method: str, path: str, status: int) -> None:
-    assert get(host, path, method).status == status
+def test_invalid_requests_are_redirected_or_rejected(
+    shared_member: Member, method: str, path: str, status: int
+) -> None:
+    assert send_request(shared_member, path, method).status == status
 
 
-def test_it_can_be_turned_off(kvorum_factory: Factory) -> None:
+def test_dashboard_can_be_disabled(kvorum_factory: Factory) -> None:
     with kvorum_factory.member(ui="off") as member:
-        assert get(member, "/ui/").status == 404
+        assert send_request(member, "/ui/").status == 404

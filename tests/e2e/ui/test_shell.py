@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 
 from playwright.sync_api import expect
 
-from tests.e2e.ui.answers import TROUBLE, cluster
+from tests.e2e.ui.answers import DEGRADED_TIME, make_cluster_responses
 
 if TYPE_CHECKING:
-    from tests.e2e.ui.browser import View
+    from tests.e2e.ui.browser import DashboardTab
 
-Opens = Callable[..., "View"]
+TabFactory = Callable[..., "DashboardTab"]
 
-NOTE_ANSWERS = """{
+RECORD_RESPONSES_SCRIPT = """{
   const send = fetch;
   window.answers = [];
   window.fetch = (...request) => {
@@ -27,41 +27,41 @@ NOTE_ANSWERS = """{
 }"""
 
 
-def test_the_keyboard_goes_everywhere(view: Opens) -> None:
-    shown = view()
-    shown.give(cluster(odd=True), TROUBLE)
-    page = shown.open()
-    expect(shown.row("Members", "n1").get_by_role("link")).to_be_visible()
+def test_keyboard_navigates_between_pages(open_tab: TabFactory) -> None:
+    tab = open_tab()
+    tab.mock_responses(make_cluster_responses(degraded=True), DEGRADED_TIME)
+    page = tab.open()
+    expect(tab.find_row("Members", "n1").get_by_role("link")).to_be_visible()
     page.keyboard.press("j")
-    expect(shown.row("Members", "n1").get_by_role("link")).to_be_focused()
+    expect(tab.find_row("Members", "n1").get_by_role("link")).to_be_focused()
     page.keyboard.press("ArrowDown")
     page.keyboard.press("Enter")
     expect(page.get_by_role("heading", name="n2 compared to the others")).to_be_visible()
     page.keyboard.press("g")
     page.keyboard.press("t")
-    expect(page).to_have_url(f"{shown.url}/ui/#/traffic")
+    expect(page).to_have_url(f"{tab.url}/ui/#/traffic")
     expect(page.get_by_placeholder("Add a filter")).to_be_visible()
     page.keyboard.press("/")
     page.keyboard.type("/app/config/")
     page.keyboard.press("Enter")
-    expect(page).to_have_url(f"{shown.url}/ui/#/traffic?prefix=/app/config/")
+    expect(page).to_have_url(f"{tab.url}/ui/#/traffic?prefix=/app/config/")
     # Each step can be undone.
     page.go_back()
     page.go_back()
     expect(page.get_by_role("heading", name="n2 compared to the others")).to_be_visible()
 
 
-def test_find_or_run(view: Opens, axe: str) -> None:
-    shown = view()
-    shown.give(cluster(odd=True), TROUBLE)
-    page = shown.open()
+def test_command_palette_finds_pages_and_runs_actions(open_tab: TabFactory, axe: str) -> None:
+    tab = open_tab()
+    tab.mock_responses(make_cluster_responses(degraded=True), DEGRADED_TIME)
+    page = tab.open()
     page.keyboard.press("Control+k")
     page.keyboard.type("/app/conf")
     expect(page.get_by_role("option", name="kvorumctl watch /app/conf --prefix")).to_be_visible()
-    shown.keep("palette", axe)
+    tab.screenshot_and_check("palette", axe)
     page.get_by_role("combobox").fill("even")
     page.keyboard.press("Enter")
-    expect(page).to_have_url(f"{shown.url}/ui/#/events")
+    expect(page).to_have_url(f"{tab.url}/ui/#/events")
     page.keyboard.press("Control+k")
     page.keyboard.type("dark")
     page.keyboard.press("Enter")
@@ -72,34 +72,34 @@ def test_find_or_run(view: Opens, axe: str) -> None:
     expect(page.get_by_role("dialog")).to_have_count(0)
 
 
-def test_a_command_is_copied_whole(view: Opens) -> None:
-    shown = view()
-    shown.context.grant_permissions(["clipboard-read", "clipboard-write"])
-    shown.give(cluster(odd=True), TROUBLE)
-    page = shown.open()
+def test_shortcut_copies_full_command(open_tab: TabFactory) -> None:
+    tab = open_tab()
+    tab.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    tab.mock_responses(make_cluster_responses(degraded=True), DEGRADED_TIME)
+    page = tab.open()
     expect(page.get_by_role("button", name="kvorumctl member replace n2").first).to_be_visible()
     page.keyboard.press("c")
     expect(page.get_by_role("button", name="Copied")).to_be_visible()
     assert page.evaluate("navigator.clipboard.readText()") == "kvorumctl member replace n2"
 
 
-def test_a_viewer_costs_a_request_a_second_and_sees_all_soon(view: Opens) -> None:
-    shown = view()
-    shown.give(cluster(odd=True), TROUBLE, goes_on=True)
-    page = shown.page
+def test_overview_stays_current_with_one_request_per_second(open_tab: TabFactory) -> None:
+    tab = open_tab()
+    tab.mock_responses(make_cluster_responses(degraded=True), DEGRADED_TIME, clock_runs=True)
+    page = tab.page
     # Only the test moves the clock, and only when all is answered, however slow the machine is.
-    page.clock.pause_at(TROUBLE + timedelta(minutes=1))
-    page.add_init_script(NOTE_ANSWERS)
-    page.goto(f"{shown.url}/ui/#/")
+    page.clock.pause_at(DEGRADED_TIME + timedelta(minutes=1))
+    page.add_init_script(RECORD_RESPONSES_SCRIPT)
+    page.goto(f"{tab.url}/ui/#/")
     page.wait_for_selector("main", state="attached")
     page.clock.run_for(200)  # a timer loads the overview
     page.wait_for_selector("main > *", state="attached")
     for _ in range(60):
         page.clock.run_for(1000)
         page.evaluate("Promise.all(answers).then(() => {})")
-    asked = [url for url in shown.asked if "/v3/" in url]
-    assert 20 < len(asked) <= 60 + 5  # the first ones are sent together
+    api_urls = [url for url in tab.requested_urls if "/v3/" in url]
+    assert 20 < len(api_urls) <= 60 + 5  # the first ones are sent together
     # Whatever happens is on the page within 10 s.
-    often = Counter(url.partition("/insight/")[2] for url in asked)
-    assert {"diagnose", "events", "held", "space", "traffic"} == often.keys()
-    assert min(often.values()) >= 6, often
+    counts = Counter(url.partition("/insight/")[2] for url in api_urls)
+    assert {"diagnose", "events", "held", "space", "traffic"} == counts.keys()
+    assert min(counts.values()) >= 6, counts

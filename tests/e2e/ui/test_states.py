@@ -10,26 +10,26 @@ import pytest
 from playwright.sync_api import Route, expect
 
 from tests.e2e.ui.answers import (
-    QUIET,
-    TROUBLE,
+    DEGRADED_TIME,
+    HEALTHY_TIME,
     Json,
-    cluster,
-    event,
-    fact,
-    facts,
-    members,
+    label_facts,
+    make_cluster_responses,
+    make_event,
+    make_fact,
+    make_members_response,
 )
 
 if TYPE_CHECKING:
-    from tests.e2e.ui.browser import View
+    from tests.e2e.ui.browser import DashboardTab
 
-Opens = Callable[..., "View"]
+TabFactory = Callable[..., "DashboardTab"]
 
-NO_QUORUM: Json = {
-    "facts": facts(
-        fact("Writes are refused", "1 of 3 members up, 2 needed", "FAILING"),
-        fact("Majority lost", "n2 and n3 are not responding", "FAILING"),
-        fact("Database full in 38 days", "62% of 8 GiB used"),
+NO_QUORUM_DIAGNOSIS: Json = {
+    "facts": label_facts(
+        make_fact("Writes are refused", "1 of 3 members up, 2 needed", "FAILING"),
+        make_fact("Majority lost", "n2 and n3 are not responding", "FAILING"),
+        make_fact("Database full in 38 days", "62% of 8 GiB used"),
     ),
     "findings": [
         {
@@ -47,90 +47,96 @@ NO_QUORUM: Json = {
 }
 
 
-def without_quorum() -> dict[str, Any]:
+def make_no_quorum_responses() -> dict[str, Any]:
     """Only n1 answers."""
-    answers = cluster(odd=True)
-    silent = [
+    responses = make_cluster_responses(degraded=True)
+    unreachable = [
         {"id": "2", "name": "n2", "silence": "connection refused", "last_heard": "1797762667000"},
         {"id": "3", "name": "n3", "silence": "no route to 10.0.0.3"},
     ]
-    alone = members(TROUBLE, odd=False)["members"][:1]
-    return answers | {"insight/diagnose": NO_QUORUM | {"members": alone + silent}}
+    survivors = make_members_response(DEGRADED_TIME, degraded=False)["members"][:1]
+    return responses | {
+        "insight/diagnose": NO_QUORUM_DIAGNOSIS | {"members": survivors + unreachable}
+    }
 
 
-def test_no_quorum(view: Opens, axe: str) -> None:
-    shown = view(dark=True)
-    shown.give(without_quorum(), TROUBLE)
-    page = shown.open()
+def test_overview_reports_lost_quorum(open_tab: TabFactory, axe: str) -> None:
+    tab = open_tab(dark=True)
+    tab.mock_responses(make_no_quorum_responses(), DEGRADED_TIME)
+    page = tab.open()
     expect(page.get_by_role("heading", level=1)).to_have_text("Writes are refused")
-    expect(shown.row("Members", "n2")).to_contain_text("Connection refused, last seen 10:31:07")
-    shown.keep("state-no-quorum", axe)
+    expect(tab.find_row("Members", "n2")).to_contain_text("Connection refused, last seen 10:31:07")
+    tab.screenshot_and_check("state-no-quorum", axe)
 
 
-def test_a_member_that_falls_silent(view: Opens, axe: str) -> None:
-    shown = view()
-    shown.give(cluster(odd=False), goes_on=True)
-    page = shown.open()
+def test_overview_keeps_last_data_while_member_is_unreachable(
+    open_tab: TabFactory, axe: str
+) -> None:
+    tab = open_tab()
+    tab.mock_responses(make_cluster_responses(degraded=False), clock_runs=True)
+    page = tab.open()
     expect(page.get_by_role("heading", level=1)).to_have_text("Writes work")
-    shown.fall_silent()
+    tab.abort_api_requests()
     page.clock.run_for(20_000)
     heading = page.get_by_role("heading", level=1)
     expect(heading).to_contain_text("is not responding")
     # The old figures stay, and the way to the others is there.
-    expect(shown.row("Members", "n1")).to_contain_text("5 ms")
+    expect(tab.find_row("Members", "n1")).to_contain_text("5 ms")
     expect(page.get_by_role("link", name="Open n2")).to_have_attribute(
         "href", "https://10.0.0.2:2379/ui/#/"
     )
-    shown.keep("state-silent", axe)
-    shown.give(cluster(odd=False), goes_on=True)
+    tab.screenshot_and_check("state-silent", axe)
+    tab.mock_responses(make_cluster_responses(degraded=False), clock_runs=True)
     page.clock.run_for(20_000)
     expect(heading).to_have_text("Writes work")
 
 
-def test_while_it_waits_all_is_in_its_place(view: Opens, axe: str) -> None:
-    shown = view()
-    asked: list[Route] = []
-    shown.page.route("**/v3/**", asked.append)
-    shown.page.goto(f"{shown.url}/ui/")
-    expect(shown.page.get_by_text("Log sync p99")).to_be_visible()
-    shown.keep("state-loading", axe)
-    for route in asked:
+def test_layout_is_rendered_while_loading(open_tab: TabFactory, axe: str) -> None:
+    tab = open_tab()
+    pending: list[Route] = []
+    tab.page.route("**/v3/**", pending.append)
+    tab.page.goto(f"{tab.url}/ui/")
+    expect(tab.page.get_by_text("Log sync p99")).to_be_visible()
+    tab.screenshot_and_check("state-loading", axe)
+    for route in pending:
         route.abort()
 
 
 @pytest.mark.parametrize("module", ["kit.js", "pages/overview.js"])
-def test_a_module_that_does_not_come_is_asked_for_again(view: Opens, module: str) -> None:
+def test_failed_module_load_is_retried(open_tab: TabFactory, module: str) -> None:
     """Without it the page would stay blank."""
-    shown = view()
-    lost = []
+    tab = open_tab()
+    attempts = []
 
-    def lose(route: Route) -> None:
-        lost.append(route.request.url)
-        if len(lost) > 2:
+    def abort_first_two_requests(route: Route) -> None:
+        attempts.append(route.request.url)
+        if len(attempts) > 2:
             route.continue_()
         else:
             route.abort()
 
-    shown.page.route(f"**/ui/{module}", lose)
-    shown.open()
-    expect(shown.page.get_by_role("heading").first).to_be_visible()
-    assert len(lost) == 3
+    tab.page.route(f"**/ui/{module}", abort_first_two_requests)
+    tab.open()
+    expect(tab.page.get_by_role("heading").first).to_be_visible()
+    assert len(attempts) == 3
 
 
-def test_a_module_that_never_comes(view: Opens) -> None:
-    page = view().page
+def test_permanent_module_load_failure_shows_error(open_tab: TabFactory) -> None:
+    page = open_tab().page
     page.route("**/ui/kit.js", lambda route: route.abort())
-    page.goto(f"{view().url}/ui/")
+    page.goto(f"{open_tab().url}/ui/")
     expect(page.locator("body")).to_contain_text("then reload the page")
 
 
-def test_an_empty_cluster_of_one(view: Opens, axe: str) -> None:
-    shown = view()
+def test_overview_renders_empty_single_member_cluster(open_tab: TabFactory, axe: str) -> None:
+    tab = open_tab()
     empty: Json = {}
-    answers = cluster(odd=False)
-    answers["insight/diagnose"]["members"] = members(QUIET, odd=False)["members"][:1]
-    shown.give(
-        answers
+    responses = make_cluster_responses(degraded=False)
+    responses["insight/diagnose"]["members"] = make_members_response(HEALTHY_TIME, degraded=False)[
+        "members"
+    ][:1]
+    tab.mock_responses(
+        responses
         | {
             "insight/events": empty,
             "insight/traffic": {"start": "1797760000000", "step": 60},
@@ -138,91 +144,96 @@ def test_an_empty_cluster_of_one(view: Opens, axe: str) -> None:
             "insight/held": empty,
         }
     )
-    page = shown.open()
+    page = tab.open()
     expect(page.get_by_text("There are no keys yet.")).to_be_visible()
-    shown.keep("state-empty", axe)
+    tab.screenshot_and_check("state-empty", axe)
 
 
-def test_very_much(view: Opens, axe: str) -> None:
+def test_pages_render_many_members_and_events(open_tab: TabFactory, axe: str) -> None:
     """Seven members, and as many events as a member tells."""
-    shown = view()
-    answers = cluster(odd=True)
-    seven = answers["insight/diagnose"]["members"] * 3
-    answers["insight/diagnose"]["members"] = [
-        each | {"id": str(n), "name": f"n{n}"} for n, each in enumerate(seven[:7], 1)
+    tab = open_tab()
+    responses = make_cluster_responses(degraded=True)
+    repeated = responses["insight/diagnose"]["members"] * 3
+    responses["insight/diagnose"]["members"] = [
+        member | {"id": str(n), "name": f"n{n}"} for n, member in enumerate(repeated[:7], 1)
     ]
-    long = f"deploy deleted 12 keys below /prod/{'old/' * 40}"
-    answers["insight/events"] = {"events": [event("10:44", long)] * 1000}
-    shown.give(answers, TROUBLE)
-    page = shown.open("#/events")
+    long_text = f"deploy deleted 12 keys below /prod/{'old/' * 40}"
+    responses["insight/events"] = {"events": [make_event("10:44", long_text)] * 1000}
+    tab.mock_responses(responses, DEGRADED_TIME)
+    page = tab.open("#/events")
     expect(page.get_by_text("1000 in the last")).to_be_visible()
     expect(page.get_by_role("button", name="800 more")).to_be_visible()
-    shown.keep("state-many-events", axe)
-    shown.open("#/members")
-    shown.keep("state-many-members", axe)
+    tab.screenshot_and_check("state-many-events", axe)
+    tab.open("#/members")
+    tab.screenshot_and_check("state-many-members", axe)
 
 
-def test_a_user_who_may_not_see_all(view: Opens, axe: str) -> None:
+def test_overview_renders_with_partial_permissions(open_tab: TabFactory, axe: str) -> None:
     denied = (7, "etcdserver: permission denied")
-    shown = view()
-    shown.give(cluster(odd=False) | dict.fromkeys(("insight/traffic", "insight/space"), denied))
-    page = shown.open()
+    tab = open_tab()
+    tab.mock_responses(
+        make_cluster_responses(degraded=False)
+        | dict.fromkeys(("insight/traffic", "insight/space"), denied)
+    )
+    page = tab.open()
     expect(page.get_by_text("not have permission to see this").first).to_be_visible()
-    expect(shown.row("Members", "n1")).to_contain_text("leader")
-    shown.keep("state-refused", axe)
+    expect(tab.find_row("Members", "n1")).to_contain_text("leader")
+    tab.screenshot_and_check("state-refused", axe)
 
 
-def test_a_login_on_a_busy_cluster(view: Opens) -> None:
+def test_login_survives_timeout_and_stale_auth_error(open_tab: TabFactory) -> None:
     """It takes long, and what was asked before it is refused after it."""
-    tries = [(14, "etcdserver: request timed out"), {"token": "secret.1"}]
-    shown = view()
-    nobody = (3, "etcdserver: user name is empty")
-    visit = (9, "kvorum: the cluster has a leader, so log in with Authenticate instead")
-    shown.give(dict.fromkeys(cluster(odd=False), nobody))
-    early: list[Route] = []
-    shown.page.route("**/insight/events", early.append)
-    shown.page.goto(f"{shown.url}/ui/")
-    shown.page.get_by_label("User").fill("ops")
-    shown.page.get_by_label("Password").fill("right")
-    login = {"auth/authenticate": lambda _: tries.pop(0), "insight/visit": visit}
-    shown.page.unroute("**/insight/events")
-    shown.give(cluster(odd=False) | login)
-    shown.page.get_by_role("button", name="Log in").click()
-    heading = shown.page.get_by_role("heading", level=1)
+    login_responses = [(14, "etcdserver: request timed out"), {"token": "secret.1"}]
+    tab = open_tab()
+    unauthenticated = (3, "etcdserver: user name is empty")
+    visit_error = (9, "kvorum: the cluster has a leader, so log in with Authenticate instead")
+    tab.mock_responses(dict.fromkeys(make_cluster_responses(degraded=False), unauthenticated))
+    pending: list[Route] = []
+    tab.page.route("**/insight/events", pending.append)
+    tab.page.goto(f"{tab.url}/ui/")
+    tab.page.get_by_label("User").fill("ops")
+    tab.page.get_by_label("Password").fill("right")
+    login = {"auth/authenticate": lambda _: login_responses.pop(0), "insight/visit": visit_error}
+    tab.page.unroute("**/insight/events")
+    tab.mock_responses(make_cluster_responses(degraded=False) | login)
+    tab.page.get_by_role("button", name="Log in").click()
+    heading = tab.page.get_by_role("heading", level=1)
     expect(heading).to_have_text("Writes work")
-    with shown.page.expect_response("**/insight/events"):
-        early[0].fulfill(
+    with tab.page.expect_response("**/insight/events"):
+        pending[0].fulfill(
             status=400, body='{"code": 3, "message": "etcdserver: user name is empty"}'
         )
-    shown.page.evaluate("new Promise(requestAnimationFrame)")
+    tab.page.evaluate("new Promise(requestAnimationFrame)")
     expect(heading).to_have_text("Writes work")
-    assert not tries
+    assert not login_responses
 
 
-def test_a_login_that_is_refused_once(view: Opens, axe: str) -> None:
+def test_login_succeeds_after_wrong_password_and_stores_no_secrets(
+    open_tab: TabFactory, axe: str
+) -> None:
     tokens = {"right": "secret.1"}
 
     def authenticate(request: Json) -> Any:
         token = tokens.get(request["password"])
-        wrong = (3, "etcdserver: authentication failed, invalid user ID or password")
-        return {"token": token} if token else wrong
+        auth_failed = (3, "etcdserver: authentication failed, invalid user ID or password")
+        return {"token": token} if token else auth_failed
 
-    shown = view()
-    nobody = (3, "etcdserver: user name is empty")
-    answers = dict.fromkeys(cluster(odd=False), nobody)
-    shown.give(answers | {"auth/authenticate": authenticate})
-    page = shown.open("#/members/n2")
+    tab = open_tab()
+    unauthenticated = (3, "etcdserver: user name is empty")
+    responses = dict.fromkeys(make_cluster_responses(degraded=False), unauthenticated)
+    tab.mock_responses(responses | {"auth/authenticate": authenticate})
+    page = tab.open("#/members/n2")
     page.get_by_label("User").fill("ops")
     page.get_by_label("Password").fill("wrong")
     page.keyboard.press("Enter")
     expect(page.get_by_role("alert")).to_contain_text("Wrong user name or password.")
-    shown.keep("state-login", axe)
-    shown.give(cluster(odd=False) | {"auth/authenticate": authenticate})
+    tab.screenshot_and_check("state-login", axe)
+    tab.mock_responses(make_cluster_responses(degraded=False) | {"auth/authenticate": authenticate})
     page.get_by_label("Password").fill("right")
     page.get_by_role("button", name="Log in").click()
     expect(page.get_by_role("heading", level=2).first).to_have_text("n2 compared to the others")
     expect(page.get_by_role("button", name="ops")).to_have_count(1)
     # Nothing is kept: neither where a script finds it, nor over a reload.
     assert "secret" not in page.evaluate("JSON.stringify([localStorage, sessionStorage])")
-    assert shown.context.cookies() == []
-    assert not any("secret" in url or "right" in url for url in shown.asked)
+    assert tab.context.cookies() == []
+    assert not any("secret" in url or "right" in url for url in tab.requested_urls)

@@ -7,19 +7,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.machines import Machines
+from tests.harness.machines import SimulatedHostFactory
 
 
 @pytest.fixture
-def machines(tmp_path: Path) -> Iterator[Machines]:
-    made = Machines(tmp_path)
-    yield made
-    made.close()
+def machines(tmp_path: Path) -> Iterator[SimulatedHostFactory]:
+    factory = SimulatedHostFactory(tmp_path)
+    yield factory
+    factory.close()
 
 
 @pytest.fixture(scope="module")
-def shared_machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
+def shared_machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SimulatedHostFactory]:
     """For members that all tests of a module use."""
-    made = Machines(tmp_path_factory.mktemp("up"))
-    yield made
-    made.close()
+    factory = SimulatedHostFactory(tmp_path_factory.mktemp("up"))
+    yield factory
+    factory.close()

@@ -17,156 +17,167 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from kvorum.commands.up.home import Home
-from kvorum.common.process import stat_fields
-from tests.harness.machines import ENVIRONMENT
-from tests.harness.network import inside
+from kvorum.commands.up.home import MemberDir
+from kvorum.common.process import read_proc_stat
+from tests.harness.machines import BASE_ENV
+from tests.harness.network import make_netns_command
 from tests.harness.wait import wait_for
 
-SECRET = "not random, but long enough"
-SECONDS = 90.0
+CLUSTER_SECRET = "not random, but long enough"
+TIMEOUT_SECONDS = 90.0
 
 
 def is_running(pid: int) -> bool:
-    return stat_fields(pid)[:1] not in ([], ["Z"])
+    return read_proc_stat(pid)[:1] not in ([], ["Z"])
 
 
-def children_of(pid: int) -> list[int]:
-    processes = (int(name) for name in os.listdir("/proc") if name.isdigit())
-    return [one for one in processes if stat_fields(one)[1:2] == [str(pid)]]
+def find_child_pids(pid: int) -> list[int]:
+    pids = (int(name) for name in os.listdir("/proc") if name.isdigit())
+    return [candidate for candidate in pids if read_proc_stat(candidate)[1:2] == [str(pid)]]
 
 
-class Writer:
+class WriterProcess:
     """One copy. ``output`` has what all of its runs have printed."""
 
-    def __init__(self, folder: Path, library: str, namespace: str, **settings: Any) -> None:
-        folder.mkdir()
+    def __init__(self, directory: Path, library: str, namespace: str, **settings: Any) -> None:
+        directory.mkdir()
         self.address: str = settings["address"]
-        self.settings = settings | {"data_dir": str(folder / "data")}
-        self.home = Home(self.settings["data_dir"])
+        self.settings = settings | {"data_dir": str(directory / "data")}
+        self.member_dir = MemberDir(self.settings["data_dir"])
         self.process: subprocess.Popen[bytes] | None = None
         self._library, self._namespace = library, namespace
-        self._output = folder / "output"
-        self._output.touch()
-        self._seen = 0
+        self._output_path = directory / "output"
+        self._output_path.touch()
+        self._read_offset = 0
         self._old_logs = ""
 
     @property
     def output(self) -> str:
-        return self._output.read_text().rpartition("\n")[0]
+        return self._output_path.read_text().rpartition("\n")[0]
 
     @property
     def log(self) -> str:
-        path = Path(self.home.log)
+        path = Path(self.member_dir.log_file)
         return self._old_logs + (path.read_text() if path.exists() else "")
 
     @property
     def pids(self) -> list[int]:
         """The program, followed by its member's process."""
         assert self.process is not None
-        return [self.process.pid, *children_of(self.process.pid)]
+        return [self.process.pid, *find_child_pids(self.process.pid)]
 
     def start(self) -> None:
-        program = str(Path(__file__).with_name("writer.py"))
-        command = [sys.executable, program, self._library, json.dumps(self.settings)]
-        self._seen = len(self.output)
-        with self._output.open("ab") as output:
+        script = str(Path(__file__).with_name("writer.py"))
+        command = [sys.executable, script, self._library, json.dumps(self.settings)]
+        self._read_offset = len(self.output)
+        with self._output_path.open("ab") as output:
             self.process = subprocess.Popen(
-                inside(self._namespace, command) if self._namespace else command,
-                env=ENVIRONMENT,
+                make_netns_command(self._namespace, command) if self._namespace else command,
+                env=BASE_ENV,
                 stdin=subprocess.PIPE,
                 stdout=output,
                 stderr=output,
             )
         assert self.process.stdin is not None
-        with self.process.stdin as line:
-            line.write(SECRET.encode())
+        with self.process.stdin as stdin:
+            stdin.write(CLUSTER_SECRET.encode())
 
-    def next_line(self, word: str) -> list[str]:
+    def wait_for_line(self, word: str) -> list[str]:
         """Wait for a line that starts with this word, and return the rest of it."""
 
-        def found() -> re.Match[str] | None:
+        def find_line() -> re.Match[str] | None:
             assert self.process is not None
             assert self.process.poll() is None, self.output[-3000:]
-            return re.compile(rf"^{word}\b(.*)", re.MULTILINE).search(self.output, self._seen)
+            return re.compile(rf"^{word}\b(.*)", re.MULTILINE).search(
+                self.output, self._read_offset
+            )
 
-        line = wait_for(found, f"{word!r} from {self.address}", timeout=SECONDS, every=0.1)
-        self._seen = line.end()
-        return line[1].split()
+        match = wait_for(
+            find_line, f"{word!r} from {self.address}", timeout=TIMEOUT_SECONDS, interval=0.1
+        )
+        self._read_offset = match.end()
+        return match[1].split()
 
-    def writes(self) -> None:
+    def wait_for_write(self) -> None:
         """Wait until another write is acknowledged."""
-        self._seen = len(self.output)
-        self.next_line("ack")
+        self._read_offset = len(self.output)
+        self.wait_for_line("ack")
 
-    def keys(self) -> set[str]:
-        self.writes()
+    def fetch_keys(self) -> set[str]:
+        self.wait_for_write()
         os.kill(self.pids[0], signal.SIGUSR1)
-        return set(self.next_line("keys"))
+        return set(self.wait_for_line("keys"))
 
-    def stop(self, number: int = signal.SIGTERM) -> None:
+    def stop(self, signum: int = signal.SIGTERM) -> None:
         """Send a signal to the program alone, and wait until its member has stopped, too."""
         assert self.process is not None
         pids = self.pids
-        self.process.send_signal(number)
-        code = self.process.wait(SECONDS)
-        assert code == (0 if number == signal.SIGTERM else -number), self.output[-3000:]
+        self.process.send_signal(signum)
+        exit_code = self.process.wait(TIMEOUT_SECONDS)
+        assert exit_code == (0 if signum == signal.SIGTERM else -signum), self.output[-3000:]
         wait_for(lambda: not any(map(is_running, pids)), "the end of the member", timeout=15)
         self.process = None
 
-    def wipe(self) -> None:
+    def delete_data(self) -> None:
         self._old_logs = self.log
-        shutil.rmtree(self.home.folder)
+        shutil.rmtree(self.member_dir.path)
 
 
-def send(pids: Iterable[int], number: int) -> None:
+def send_signal(pids: Iterable[int], signum: int) -> None:
     for pid in pids:
         with suppress(ProcessLookupError):
-            os.kill(pid, number)
+            os.kill(pid, signum)
 
 
-def kill_all(writers: Iterable[Writer]) -> None:
+def kill_all(writers: Iterable[WriterProcess]) -> None:
     """Kill the programs and their members at the same moment."""
-    running = [one for one in writers if one.process is not None]
-    send([pid for one in running for pid in one.pids], signal.SIGKILL)
-    for one in running:
-        assert one.process is not None
-        one.process.wait(SECONDS)
-        one.process = None
+    running = [writer for writer in writers if writer.process is not None]
+    send_signal([pid for writer in running for pid in writer.pids], signal.SIGKILL)
+    for writer in running:
+        assert writer.process is not None
+        writer.process.wait(TIMEOUT_SECONDS)
+        writer.process = None
 
 
-def start_all(writers: list[Writer]) -> None:
-    for one in writers:
-        one.start()
-    for one in writers:
-        one.next_line("ack")
+def start_all(writers: list[WriterProcess]) -> None:
+    for writer in writers:
+        writer.start()
+    for writer in writers:
+        writer.wait_for_line("ack")
 
 
-def acknowledged(writers: Iterable[Writer]) -> dict[str, float]:
+def read_ack_times(writers: Iterable[WriterProcess]) -> dict[str, float]:
     """Return when each write was acknowledged."""
-    lines = (re.findall(r"^ack (\S+) (\S+)$", one.output, re.MULTILINE) for one in writers)
-    return {key: float(at) for found in lines for key, at in found}
+    acks = (re.findall(r"^ack (\S+) (\S+)$", writer.output, re.MULTILINE) for writer in writers)
+    return {key: float(acked_at) for matches in acks for key, acked_at in matches}
 
 
-def longest_gap(writers: Iterable[Writer], since: float) -> float:
+def longest_write_gap(writers: Iterable[WriterProcess], since: float) -> float:
     """Return the longest time without an acknowledged write at any copy, in seconds."""
     now = time.monotonic()
-    times = sorted(at for at in acknowledged(writers).values() if since < at < now)
+    times = sorted(
+        acked_at for acked_at in read_ack_times(writers).values() if since < acked_at < now
+    )
     return max(later - earlier for earlier, later in pairwise([since, *times, now]))
 
 
-def violations(writers: list[Writer]) -> dict[str, int]:
+def count_violations(writers: list[WriterProcess]) -> dict[str, int]:
     """Count what must never happen."""
-    written = set(acknowledged(writers))
-    lost = {key for one in writers if one.process is not None for key in written - one.keys()}
-    text = "".join(one.log + one.output for one in writers)
+    written = set(read_ack_times(writers))
+    lost = {
+        key
+        for writer in writers
+        if writer.process is not None
+        for key in written - writer.fetch_keys()
+    }
+    text = "".join(writer.log + writer.output for writer in writers)
     leaders = defaultdict(set)
     for leader, term in re.findall(r"([\w.:]+) became leader at term (\d+)", text):
         leaders[term].add(leader)
     assert leaders, "the logs must show the elections"
-    clusters = set(re.findall(r'"cluster-id":"(\w+)"', text))
+    cluster_ids = set(re.findall(r'"cluster-id":"(\w+)"', text))
     return {
         "lost writes": len(lost),
-        "terms with two leaders": sum(len(found) > 1 for found in leaders.values()),
-        "further clusters": len(sorted(clusters)[1:]),
+        "terms with two leaders": sum(len(names) > 1 for names in leaders.values()),
+        "further clusters": len(sorted(cluster_ids)[1:]),
     }

@@ -16,267 +16,295 @@ from typing import Any, cast
 
 import pytest
 
-from kvorum.client import Change, Client, Denied, Entry, Unavailable
+from kvorum.client import AccessDenied, Client, Entry, Unavailable, WatchEvent
 from kvorum.commands.up import invitations
-from kvorum.commands.up.attending import admit_as_they_ask
-from kvorum.commands.up.authority import Authority, hash_of, make_authority
-from kvorum.commands.up.home import Home, write
-from kvorum.commands.up.invitations import KEYS, Papers, admit, ask, invite, remove_old, withdraw
-from kvorum.commands.up.replacing import intend, remove_replaced, successor_of
-from kvorum.commands.up.sealing import make_request, new_private_key, seal, unseal
-from kvorum.commands.up.tokens import Token, new_token, parse_token
-from tests.harness.machines import Machines
+from kvorum.commands.up.attending import watch_join_requests
+from kvorum.commands.up.authority import CertificateAuthority, compute_ca_hash, create_ca
+from kvorum.commands.up.home import MemberDir, write_private_file
+from kvorum.commands.up.invitations import (
+    JOIN_KEY_PREFIX,
+    ClusterSecrets,
+    handle_join_request,
+    issue_join_token,
+    remove_expired_tokens,
+    request_cluster_secrets,
+    revoke_join_token,
+)
+from kvorum.commands.up.replacing import (
+    get_replacement_id,
+    record_pending_replacement,
+    remove_replaced_members,
+)
+from kvorum.commands.up.sealing import (
+    decrypt_join_response,
+    encrypt_join_response,
+    generate_private_key,
+    make_join_request,
+)
+from kvorum.commands.up.tokens import JoinToken, generate_join_token, parse_join_token
+from tests.harness.machines import SimulatedHostFactory
 from tests.harness.project import ROOT
 from tests.harness.wait import wait_for
 
 
-class Cluster:
+class ClusterFixture:
     """Two members, the token by which the second has joined, and a user who may read and write all
     keys, but does not have the role root."""
 
-    def __init__(self, machines: Machines) -> None:
+    def __init__(self, machines: SimulatedHostFactory) -> None:
         self.first, self.second = machines("n1"), machines("n2")
         text = self.first.up()
-        self.used = parse_token(text)
+        self.used_token = parse_join_token(text)
         self.second.up("--join", text)
-        with self.first.client() as root:
+        with self.first.make_client() as root:
             root.auth.add_role("app")
             root.auth.grant_permission("app", "readwrite", start="", end=None)
             root.auth.add_user("app", password="app")
             root.auth.grant_role("app", "app")
 
-    def app(self) -> Client:
-        return self.as_user("app", "app")
+    def app_client(self) -> Client:
+        return self.connect_as("app", "app")
 
-    def as_user(self, name: str, password: str) -> Client:
-        home = self.first.home
-        return Client(self.used.url, user=name, password=password, cacert=home.authority)
+    def connect_as(self, name: str, password: str) -> Client:
+        member_dir = self.first.member_dir
+        return Client(
+            self.used_token.url, user=name, password=password, cacert=member_dir.ca_cert_file
+        )
 
-    def invite(self) -> Token:
-        with self.first.client() as root:
-            return invite(self.first.home, root)
+    def create_token(self) -> JoinToken:
+        with self.first.make_client() as root:
+            return issue_join_token(self.first.member_dir, root)
 
-    def request(self, token: Token, secret: bytes) -> str:
+    def submit_join_request(self, token: JoinToken, secret: bytes) -> str:
         """Have the user app write a request to join, and wait until a member is done with it.
         Returns the name of the key that an answer would have."""
-        wanted = make_request(new_private_key(), "a stranger")
-        key = KEYS + token.user
-        with self.app() as app, self.first.client() as root:
+        request = make_join_request(generate_private_key(), "a stranger")
+        key = JOIN_KEY_PREFIX + token.user
+        with self.app_client() as app, self.first.make_client() as root:
             # A member may already have revoked the token and deleted its key.
-            written = app.get(key, revision=app.put(key, wanted.text(secret)))
+            written = app.get(key, revision=app.put(key, request.encode_signed(secret)))
             assert written is not None
-            admit(self.first.home, root, written)
-        return f"{key}/{wanted.answer_name}"
+            handle_join_request(self.first.member_dir, root, written)
+        return f"{key}/{request.response_key_suffix}"
 
-    def has(self, key: str) -> bool:
-        with self.app() as app:
+    def has_key(self, key: str) -> bool:
+        with self.app_client() as app:
             return app.get(key) is not None
 
-    def users(self) -> set[str]:
-        with self.first.client() as root:
+    def list_users_and_roles(self) -> set[str]:
+        with self.first.make_client() as root:
             return {*root.auth.users(), *root.auth.roles()}
 
 
 @pytest.fixture(scope="module")
-def cluster(shared_machines: Machines) -> Cluster:
-    return Cluster(shared_machines)
+def cluster(shared_machines: SimulatedHostFactory) -> ClusterFixture:
+    return ClusterFixture(shared_machines)
 
 
 # --- tokens -------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
-def test_a_used_token_opens_nothing(cluster: Cluster) -> None:
-    assert cluster.used.user not in cluster.users()
+def test_used_token_grants_no_access(cluster: ClusterFixture) -> None:
+    assert cluster.used_token.user not in cluster.list_users_and_roles()
     with (
-        cluster.as_user(cluster.used.user, cluster.used.password) as thief,
-        pytest.raises(Denied, match="invalid user ID or password"),
+        cluster.connect_as(cluster.used_token.user, cluster.used_token.password) as attacker,
+        pytest.raises(AccessDenied, match="invalid user ID or password"),
     ):
-        thief.get(KEYS + cluster.used.user)
+        attacker.get(JOIN_KEY_PREFIX + cluster.used_token.user)
 
 
-def test_no_revision_shows_a_secret(cluster: Cluster) -> None:
+def test_key_history_reveals_no_secrets(cluster: ClusterFixture) -> None:
     """Not even to somebody who also has the token."""
-    access = cluster.first.home.access()
+    access = cluster.first.member_dir.load_access()
     assert access is not None
-    with cluster.app() as app, app.watch(prefix="", after=1) as history:
+    with cluster.app_client() as app, app.watch(prefix="", after=1) as history:
         end = app.put("end", "")
         values = []
         for change in history:
             if change.revision == end:
                 break
             values.append(change.entry.raw if change.entry else b"")
-    answers = [value for value in values if len(value) > 1000]
-    assert answers
-    for value in answers:
+    responses = [value for value in values if len(value) > 1000]
+    assert responses
+    for value in responses:
         with pytest.raises(ValueError, match="not encrypted for this machine"):
-            unseal(value, new_private_key(), cluster.used.secret)
-    for secret in (access.password, "PRIVATE KEY", str(cluster.used).rpartition(".")[2]):
+            decrypt_join_response(value, generate_private_key(), cluster.used_token.secret)
+    for secret in (access.password, "PRIVATE KEY", str(cluster.used_token).rpartition(".")[2]):
         assert not any(secret.encode() in value for value in values)
 
 
-def test_a_used_token_cannot_be_revived(cluster: Cluster) -> None:
+def test_used_token_cannot_be_reactivated(cluster: ClusterFixture) -> None:
     """With its secret and its key, but without its user, which only root can make."""
-    assert not cluster.has(cluster.request(cluster.used, cluster.used.secret))
+    assert not cluster.has_key(
+        cluster.submit_join_request(cluster.used_token, cluster.used_token.secret)
+    )
 
 
-def test_a_request_of_somebody_without_the_token(cluster: Cluster) -> None:
+def test_request_without_token_secret_is_ignored(cluster: ClusterFixture) -> None:
     """It does not even disturb the machine that has it."""
-    token = cluster.invite()
-    assert not cluster.has(cluster.request(token, b"a guess"))
-    assert token.user in cluster.users()
-    assert cluster.has(cluster.request(token, token.secret))
+    token = cluster.create_token()
+    assert not cluster.has_key(cluster.submit_join_request(token, b"a guess"))
+    assert token.user in cluster.list_users_and_roles()
+    assert cluster.has_key(cluster.submit_join_request(token, token.secret))
 
 
-def test_a_token_in_two_hands_is_void(cluster: Cluster) -> None:
+def test_token_used_by_two_machines_is_revoked(cluster: ClusterFixture) -> None:
     """The second machine gets nothing, and the first one cannot read what it got: nobody knows
     which of them is the thief."""
-    token = cluster.invite()
-    assert cluster.has(cluster.request(token, token.secret))
-    assert not cluster.has(cluster.request(token, token.secret))
+    token = cluster.create_token()
+    assert cluster.has_key(cluster.submit_join_request(token, token.secret))
+    assert not cluster.has_key(cluster.submit_join_request(token, token.secret))
     # The member itself may be the one that deletes them.
-    wait_for(lambda: token.user not in cluster.users(), "the end of the token")
+    wait_for(lambda: token.user not in cluster.list_users_and_roles(), "the end of the token")
 
 
-def test_a_token_whose_user_was_deleted(cluster: Cluster) -> None:
+def test_token_is_rejected_after_its_user_is_deleted(cluster: ClusterFixture) -> None:
     """That is how an operator takes back a token that others have seen."""
-    token = cluster.invite()
-    with cluster.first.client() as root:
+    token = cluster.create_token()
+    with cluster.first.make_client() as root:
         root.auth.delete_user(token.user)
-    assert not cluster.has(cluster.request(token, token.secret))
+    assert not cluster.has_key(cluster.submit_join_request(token, token.secret))
 
 
-class _Flooded:
+class _FloodedClient:
     """A cluster in which somebody writes false requests without end. A machine with a token asks to
     join after the first of them."""
 
-    def __init__(self, token: Token) -> None:
+    def __init__(self, token: JoinToken) -> None:
         self.auth = self
         self.token = token
-        self.false_requests = 0
+        self.forged_requests = 0
 
     def users(self) -> list[str]:
         return ["root", self.token.user]
 
     def get(self, key: str) -> Entry | None:
-        request = make_request(new_private_key(), "n2").text(self.token.secret)
-        return Entry(key, request.encode(), 1, 1, 1, 0) if self.false_requests else None
+        request = make_join_request(generate_private_key(), "n2").encode_signed(self.token.secret)
+        return Entry(key, request.encode(), 1, 1, 1, 0) if self.forged_requests else None
 
     @contextmanager
-    def watch(self, prefix: str) -> Iterator[Iterator[Change]]:
-        yield self._changes(prefix)
+    def watch(self, prefix: str) -> Iterator[Iterator[WatchEvent]]:
+        yield self._generate_changes(prefix)
 
-    def _changes(self, prefix: str) -> Iterator[Change]:
+    def _generate_changes(self, prefix: str) -> Iterator[WatchEvent]:
         while True:
-            self.false_requests += 1
-            yield Change(f"{prefix}a", 1, None, None)
+            self.forged_requests += 1
+            yield WatchEvent(f"{prefix}a", 1, None, None)
 
 
-def test_real_requests_do_not_wait_behind_false_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    class Admitted(Exception):
+def test_forged_requests_do_not_delay_real_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    class RequestApproved(Exception):
         pass
 
-    def admitted(home: Home, client: Client, entry: Entry) -> None:
-        if entry.key == KEYS + cluster.token.user:
-            raise Admitted
+    def fake_approve(member_dir: MemberDir, client: Client, entry: Entry) -> None:
+        if entry.key == JOIN_KEY_PREFIX + cluster.token.user:
+            raise RequestApproved
 
-    monkeypatch.setattr(invitations, "admit", admitted)
-    cluster = _Flooded(new_token("10.0.0.1:2379", b"", "a"))
-    with pytest.raises(Admitted):
-        admit_as_they_ask(Home("unused"), cast("Client", cluster))
-    assert cluster.false_requests == 1
+    monkeypatch.setattr(invitations, "handle_join_request", fake_approve)
+    cluster = _FloodedClient(generate_join_token("10.0.0.1:2379", b"", "a"))
+    with pytest.raises(RequestApproved):
+        watch_join_requests(MemberDir("unused"), cast("Client", cluster))
+    assert cluster.forged_requests == 1
 
 
-def test_only_the_key_of_a_token_is_deleted_with_it(cluster: Cluster) -> None:
+def test_revoking_token_deletes_only_its_own_key(cluster: ClusterFixture) -> None:
     """One request can delete only so many keys, and somebody may have written more below it."""
-    token = cluster.invite()
-    own = KEYS + token.user
-    with cluster.app() as app, cluster.first.client() as root:
-        app.put(f"{own}/a", "")
-        withdraw(root, token.user)
-    assert (cluster.has(own), cluster.has(f"{own}/a")) == (False, True)
+    token = cluster.create_token()
+    token_key = JOIN_KEY_PREFIX + token.user
+    with cluster.app_client() as app, cluster.first.make_client() as root:
+        app.put(f"{token_key}/a", "")
+        revoke_join_token(root, token.user)
+    assert (cluster.has_key(token_key), cluster.has_key(f"{token_key}/a")) == (False, True)
 
 
-class _Answers:
+class _ForgedResponseClient:
     """A cluster in which somebody answers first who also has the token, but not the CA's key."""
 
-    def __init__(self, *papers: Papers) -> None:
-        self._papers = list(papers)
-        self.token = new_token("10.0.0.1:2379", hash_of(papers[-1].authority.certificate), "a")
-        self.private_key = new_private_key()
+    def __init__(self, *secrets: ClusterSecrets) -> None:
+        self._secrets = list(secrets)
+        self.token = generate_join_token(
+            "10.0.0.1:2379", compute_ca_hash(secrets[-1].ca.certificate), "a"
+        )
+        self.private_key = generate_private_key()
 
     def put(self, key: str, value: str, **options: Any) -> None:
         pass
 
     def get(self, key: str) -> Entry:
-        request = make_request(self.private_key, "n1")
-        answer = seal(self._papers.pop(0), request, self.token.secret)
-        return Entry(key, answer.encode(), 1, 1, 1, 0)
+        request = make_join_request(self.private_key, "n1")
+        response = encrypt_join_response(self._secrets.pop(0), request, self.token.secret)
+        return Entry(key, response.encode(), 1, 1, 1, 0)
 
 
-def test_a_false_answer_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_forged_response_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the new machine would trust the attacker's CA."""
     monkeypatch.setattr(time, "sleep", lambda seconds: None)
-    right, other = make_authority(), make_authority()
-    made_up = Authority(right.certificate, other.key)
-    papers = [Papers(authority, "kvorum", "b") for authority in (other, made_up, right)]
-    cluster = _Answers(*papers)
+    real_ca, other_ca = create_ca(), create_ca()
+    forged_ca = CertificateAuthority(real_ca.certificate, other_ca.key)
+    secrets = [ClusterSecrets(ca, "kvorum", "b") for ca in (other_ca, forged_ca, real_ca)]
+    cluster = _ForgedResponseClient(*secrets)
     client = cast("Client", cluster)
-    assert ask(client, cluster.token, cluster.private_key, "n1", say=print) == papers[-1]
+    assert (
+        request_cluster_secrets(client, cluster.token, cluster.private_key, "n1", print_line=print)
+        == secrets[-1]
+    )
 
 
 @pytest.mark.slow
-def test_leftovers_of_earlier_versions(machines: Machines) -> None:
+def test_legacy_and_expired_token_users_are_removed(machines: SimulatedHostFactory) -> None:
     """Their tokens could read the cluster's secrets for an hour. They go at the next start."""
     first = machines("n1")
-    token = parse_token(first.up())
-    with first.client() as client:
+    token = parse_join_token(first.up())
+    with first.make_client() as client:
         # The member responds only after its own cleanup, which would delete the roles below.
-        ask(client, token, new_private_key(), "n2", say=print)
-        kept = invite(first.home, client).user
-        expired = new_token("a:1", b"", "")._replace(id=bytes(12)).user
-        for name in ("kvorum-join-0123456789ab", expired):
+        request_cluster_secrets(client, token, generate_private_key(), "n2", print_line=print)
+        valid_user = issue_join_token(first.member_dir, client).user
+        expired_user = generate_join_token("a:1", b"", "")._replace(id=bytes(12)).user
+        for name in ("kvorum-join-0123456789ab", expired_user):
             client.auth.add_role(name)
             client.auth.add_user(name, password="a")
             client.auth.grant_role(name, name)
-        remove_old(client)
-        assert [one for one in client.auth.users() if "0123456789ab" in one or one == expired] == []
+        remove_expired_tokens(client)
+        assert [
+            user for user in client.auth.users() if "0123456789ab" in user or user == expired_user
+        ] == []
         client.auth.add_user("kvorum-join-0123456789ab", password="a")
     first.stop()
-    first.start("--config-file", first.home.config)
-    with first.client() as client:
-        wait_for(lambda: has_lost(client, "kvorum-join-0123456789ab"), "the end of the user")
-        assert kept in client.auth.users()
+    first.spawn_kvorum("--config-file", first.member_dir.config_file)
+    with first.make_client() as client:
+        wait_for(lambda: is_user_deleted(client, "kvorum-join-0123456789ab"), "the end of the user")
+        assert valid_user in client.auth.users()
 
 
-def has_lost(client: Client, user: str) -> bool:
+def is_user_deleted(client: Client, user: str) -> bool:
     try:
         return user not in client.auth.users()
     except Unavailable:  # it is still starting
         return False
 
 
-def test_the_command_line_is_shown_without_the_token(cluster: Cluster) -> None:
+def test_debug_vars_and_log_do_not_reveal_token(cluster: ClusterFixture) -> None:
     url = f"https://{cluster.second.address}/debug/vars"
-    context = ssl.create_default_context(cafile=cluster.first.home.authority)
+    context = ssl.create_default_context(cafile=cluster.first.member_dir.ca_cert_file)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    with urllib.request.urlopen(url, context=context) as answer:
-        shown = json.load(answer)["cmdline"]
-    assert shown[shown.index("--join") + 1] == "<hidden>"
-    assert str(cluster.used) not in Path(cluster.second.home.log).read_text()
+    with urllib.request.urlopen(url, context=context) as response:
+        cmdline = json.load(response)["cmdline"]
+    assert cmdline[cmdline.index("--join") + 1] == "<hidden>"
+    assert str(cluster.used_token) not in Path(cluster.second.member_dir.log_file).read_text()
 
 
 # --- replacing members --------------------------------------------------------------------------
 
 
-def test_keys_do_not_say_who_is_removed(cluster: Cluster) -> None:
-    with cluster.first.client() as root, cluster.app() as app:
+def test_writing_keys_cannot_trigger_member_removal(cluster: ClusterFixture) -> None:
+    with cluster.first.make_client() as root, cluster.app_client() as app:
         ids = {member.name: member.id for member in root.cluster.members()}
         app.put(f"kvorum/replace/{ids['n1']:x}", f"{ids['n2']:x}")
-        with pytest.raises(Denied):
-            intend(app, ids["n1"], ids["n2"])
-        assert successor_of(root, ids["n1"]) == 0
-        remove_replaced(root, ids["n2"], print)
+        with pytest.raises(AccessDenied):
+            record_pending_replacement(app, ids["n1"], ids["n2"])
+        assert get_replacement_id(root, ids["n1"]) == 0
+        remove_replaced_members(root, ids["n2"], print)
         assert len(root.cluster.members()) == 2
 
 
@@ -284,21 +312,23 @@ def test_keys_do_not_say_who_is_removed(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_the_page_says_how_to_replace_the_secrets(machines: Machines) -> None:
+def test_documented_secret_rotation_works(machines: SimulatedHostFactory) -> None:
     first, second = machines("n1"), machines("n2")
     first.up()
     page = (ROOT / "docs/operating.md").read_text()
     (command,) = re.findall(r"^ +(openssl req .*)$", page, re.MULTILINE)
-    stolen = first.home.access()
+    stolen = first.member_dir.load_access()
     assert stolen is not None
-    with first.client() as client:
+    with first.make_client() as client:
         client.auth.change_password(stolen.user, "new")
     first.stop()
-    write(first.home.access_file, stolen._replace(password="new").text())
-    subprocess.run(shlex.split(command), cwd=first.home.folder, check=True, capture_output=True)
-    first.begin()
-    first.line_with("is ready")
-    with stolen.client() as thief, pytest.raises(Denied):
-        thief.get("a")
-    second.up("--join", first.ctl("member", "token").strip())
-    assert second.ctl("put", "a", "b") == "OK\n"
+    write_private_file(
+        first.member_dir.access_file, stolen._replace(password="new").format_env_file()
+    )
+    subprocess.run(shlex.split(command), cwd=first.member_dir.path, check=True, capture_output=True)
+    first.spawn_kvorum_up()
+    first.wait_for_line("is ready")
+    with stolen.create_client() as attacker, pytest.raises(AccessDenied):
+        attacker.get("a")
+    second.up("--join", first.run_ctl("member", "token").strip())
+    assert second.run_ctl("put", "a", "b") == "OK\n"

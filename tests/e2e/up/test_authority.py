@@ -12,22 +12,33 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from kvorum.commands.up.authority import Authority, completed, hash_of, issue, make_authority
-from kvorum.commands.up.home import read, write
-from kvorum.commands.up.tokens import parse_token
-from kvorum.common.net.credentials import Credentials
-from kvorum.common.net.tls.rules import Rules
-from kvorum.common.net.tls.selfsigned import PEM, private, self_signed, usage
-from tests.harness.handshakes import shake_hands
-from tests.harness.machines import Machines
+from kvorum.commands.up.authority import (
+    CertificateAuthority,
+    add_missing_key_identifiers,
+    compute_ca_hash,
+    create_ca,
+    issue_member_certificate,
+)
+from kvorum.commands.up.home import read_text_or_empty, write_private_file
+from kvorum.commands.up.tokens import parse_join_token
+from kvorum.common.net.credentials import TlsCredentials
+from kvorum.common.net.tls.rules import TlsConfig
+from kvorum.common.net.tls.selfsigned import (
+    PEM,
+    build_key_usage,
+    encode_private_key,
+    ensure_self_signed_certificate,
+)
+from tests.harness.handshakes import do_tls_handshake
+from tests.harness.machines import SimulatedHostFactory
 
 
-def old_authority() -> Authority:
+def make_legacy_ca() -> CertificateAuthority:
     """As earlier versions made it, without key identifiers."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "Kvorum cluster")])
     now = datetime.now(UTC)
-    made = (
+    certificate = (
         x509.CertificateBuilder()
         .subject_name(name)
         .issuer_name(name)
@@ -36,85 +47,106 @@ def old_authority() -> Authority:
         .not_valid_before(now - timedelta(hours=1))
         .not_valid_after(now + timedelta(days=99))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(usage("key_cert_sign", "crl_sign"), critical=True)
+        .add_extension(build_key_usage("key_cert_sign", "crl_sign"), critical=True)
         .sign(key, hashes.SHA256())
     )
-    return Authority(made.public_bytes(PEM).decode(), private(key).decode())
+    return CertificateAuthority(
+        certificate.public_bytes(PEM).decode(), encode_private_key(key).decode()
+    )
 
 
-def strict(authority: str) -> ssl.SSLContext:
+def strict_client_context(ca_pem: str) -> ssl.SSLContext:
     """What every program of Python 3.13 begins with."""
-    context = ssl.create_default_context(cadata=authority)
+    context = ssl.create_default_context(cadata=ca_pem)
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     return context
 
 
-def lenient(authority: str) -> ssl.SSLContext:
+def lenient_client_context(ca_pem: str) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.load_verify_locations(cadata=authority)
+    context.load_verify_locations(cadata=ca_pem)
     return context
 
 
-def serving(folder: Path, pair: str) -> ssl.SSLContext:
-    path = folder / "pair.pem"
-    path.write_text(pair)
+def make_server_context(directory: Path, pem: str) -> ssl.SSLContext:
+    path = directory / "pair.pem"
+    path.write_text(pem)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(path)
     return context
 
 
-def test_strict_clients_accept_a_members_certificate(tmp_path: Path) -> None:
-    authority = make_authority()
-    assert completed(authority) is authority
-    server = serving(tmp_path, issue(authority, "n1", ["localhost"]))
-    shake_hands(strict(authority.certificate), server)
+def test_strict_clients_accept_member_certificate(tmp_path: Path) -> None:
+    ca = create_ca()
+    assert add_missing_key_identifiers(ca) is ca
+    server = make_server_context(tmp_path, issue_member_certificate(ca, "n1", ["localhost"]))
+    do_tls_handshake(strict_client_context(ca.certificate), server)
 
 
-def test_strict_clients_accept_a_certificate_that_signs_itself(tmp_path: Path) -> None:
-    pair = (str(tmp_path / "cert.pem"), str(tmp_path / "key.pem"))
-    self_signed(pair, ["localhost"], 1)
-    server = serving(tmp_path, "".join(map(read, pair)))
-    shake_hands(strict(read(pair[0])), server)
+def test_strict_clients_accept_self_signed_certificate(tmp_path: Path) -> None:
+    paths = (str(tmp_path / "cert.pem"), str(tmp_path / "key.pem"))
+    ensure_self_signed_certificate(paths, ["localhost"], 1)
+    server = make_server_context(tmp_path, "".join(map(read_text_or_empty, paths)))
+    do_tls_handshake(strict_client_context(read_text_or_empty(paths[0])), server)
 
 
-def test_an_old_authority_is_reissued_without_breaking_anybody(tmp_path: Path) -> None:
-    old = old_authority()
-    new = completed(old)
-    assert completed(new) is new
-    assert completed(Authority(old.certificate, new.key)).key == new.key  # after an interruption
+def test_reissued_legacy_ca_is_backward_compatible(tmp_path: Path) -> None:
+    old = make_legacy_ca()
+    new = add_missing_key_identifiers(old)
+    assert add_missing_key_identifiers(new) is new
+    assert (
+        add_missing_key_identifiers(CertificateAuthority(old.certificate, new.key)).key == new.key
+    )  # after an interruption
     with pytest.raises(ssl.SSLError, match="Missing Subject Key Identifier"):
-        shake_hands(strict(old.certificate), serving(tmp_path, issue(new, "n1", ["localhost"])))
-    shake_hands(strict(new.certificate), serving(tmp_path, issue(new, "n1", ["localhost"])))
+        do_tls_handshake(
+            strict_client_context(old.certificate),
+            make_server_context(tmp_path, issue_member_certificate(new, "n1", ["localhost"])),
+        )
+    do_tls_handshake(
+        strict_client_context(new.certificate),
+        make_server_context(tmp_path, issue_member_certificate(new, "n1", ["localhost"])),
+    )
     # For that, they need no help: the certificate sent along only looks like another CA's.
-    trusted = tmp_path / "ca.pem"
-    trusted.write_text(new.certificate)
-    credentials = Credentials(Rules(ca_file=str(trusted)))
-    shake_hands(credentials.context, serving(tmp_path, issue(new, "n1", ["localhost"])))
+    ca_path = tmp_path / "ca.pem"
+    ca_path.write_text(new.certificate)
+    credentials = TlsCredentials(TlsConfig(ca_file=str(ca_path)))
+    do_tls_handshake(
+        credentials.context,
+        make_server_context(tmp_path, issue_member_certificate(new, "n1", ["localhost"])),
+    )
     assert credentials.context.cert_store_stats()["x509"] == 1
     # Clients that have a copy of the old one, and members that were not restarted yet.
-    shake_hands(lenient(old.certificate), serving(tmp_path, issue(new, "n1", ["localhost"])))
-    shake_hands(lenient(new.certificate), serving(tmp_path, issue(old, "n1", ["localhost"])))
+    do_tls_handshake(
+        lenient_client_context(old.certificate),
+        make_server_context(tmp_path, issue_member_certificate(new, "n1", ["localhost"])),
+    )
+    do_tls_handshake(
+        lenient_client_context(new.certificate),
+        make_server_context(tmp_path, issue_member_certificate(old, "n1", ["localhost"])),
+    )
 
 
-def test_a_cluster_of_an_earlier_version(machines: Machines) -> None:
+def test_cluster_with_legacy_ca_is_upgraded_on_restart(machines: SimulatedHostFactory) -> None:
     """Its first member restarts, strict clients can connect, and machines join with tokens from
     before and after."""
     first, second = machines("n1"), machines("n2")
     first.up()
     first.stop()
-    old = old_authority()
-    write(first.home.authority, old.certificate)
-    write(first.home.authority_key, old.key)
-    first.begin()
-    first.line_with("is ready")
-    token = first.ctl("member", "token").strip()
-    assert parse_token(token).authority == hash_of(old.certificate)
+    old = make_legacy_ca()
+    write_private_file(first.member_dir.ca_cert_file, old.certificate)
+    write_private_file(first.member_dir.ca_key_file, old.key)
+    first.spawn_kvorum_up()
+    first.wait_for_line("is ready")
+    token = first.run_ctl("member", "token").strip()
+    assert parse_join_token(token).ca_hash == compute_ca_hash(old.certificate)
     host, _, port = first.address.partition(":")
-    context = strict(read(first.home.authority))
-    with socket.create_connection((host, int(port))) as plain:
-        context.wrap_socket(plain, server_hostname=host).close()
+    context = strict_client_context(read_text_or_empty(first.member_dir.ca_cert_file))
+    with socket.create_connection((host, int(port))) as sock:
+        context.wrap_socket(sock, server_hostname=host).close()
     second.up("--join", token)
-    assert read(second.home.authority) == read(first.home.authority)
+    assert read_text_or_empty(second.member_dir.ca_cert_file) == read_text_or_empty(
+        first.member_dir.ca_cert_file
+    )
     second.stop()
-    second.begin("--join", token)  # as a supervisor that keeps the first command does
-    second.line_with("is ready")
+    second.spawn_kvorum_up("--join", token)  # as a supervisor that keeps the first command does
+    second.wait_for_line("is ready")

@@ -9,113 +9,147 @@ import pytest
 
 from kvorum.commands.cli import service
 from kvorum.commands.up import backups
-from kvorum.commands.up.errors import Trouble
-from kvorum.commands.up.home import Home, read, read_variables, write
-from tests.harness.machines import ENVIRONMENT, SECONDS, Machines
+from kvorum.commands.up.errors import SetupError
+from kvorum.commands.up.home import (
+    MemberDir,
+    read_env_file_or_empty,
+    read_text_or_empty,
+    write_private_file,
+)
+from tests.harness.machines import BASE_ENV, TIMEOUT_SECONDS, SimulatedHostFactory
 from tests.harness.ports import free_port
 from tests.harness.wait import wait_for
 
 
 @pytest.fixture
-def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Home:
-    monkeypatch.setattr(os, "environ", dict(ENVIRONMENT))
-    made = Home(str(tmp_path / "home"))
-    write(made.config, "# mine\nname: n1\n")
-    return made
+def member_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> MemberDir:
+    monkeypatch.setattr(os, "environ", dict(BASE_ENV))
+    directory = MemberDir(str(tmp_path / "home"))
+    write_private_file(directory.config_file, "# mine\nname: n1\n")
+    return directory
 
 
-def test_a_machine_that_joins_takes_backups_too(machines: Machines, tmp_path: Path) -> None:
+def test_joining_machine_inherits_backup_settings(
+    machines: SimulatedHostFactory, tmp_path: Path
+) -> None:
     first, second = machines("n1"), machines("n2")
     url = f"file://{tmp_path}/archive"
     token = first.up("--backup-to", url)
-    write(first.home.backup_variables, "AWS_SECRET_ACCESS_KEY=secret\n")
-    write(first.home.config, f"{read(first.home.config)}backup-keep: 9d\n")
+    write_private_file(first.member_dir.backup_env_file, "AWS_SECRET_ACCESS_KEY=secret\n")
+    write_private_file(
+        first.member_dir.config_file,
+        f"{read_text_or_empty(first.member_dir.config_file)}backup-keep: 9d\n",
+    )
     second.up("--join", token)
-    assert f"Backups go to {url}." in second.said
-    assert backups.saved(second.home) == (
+    assert f"Backups go to {url}." in second.output
+    assert backups.load_backup_config(second.member_dir) == (
         {"backup-to": url, "backup-keep": "9d"},
         {"AWS_SECRET_ACCESS_KEY": "secret"},
     )
-    assert not os.path.exists(second.home.join_backups)
-    wait_for(lambda: "any moment from" in second.ctl("backup", "list"), "a backup", timeout=SECONDS)
-    assert "n2 signs backups" in first.ctl("backup", "list")
+    assert not os.path.exists(second.member_dir.staged_backup_file)
+    wait_for(
+        lambda: "any moment from" in second.run_ctl("backup", "list"),
+        "a backup",
+        timeout=TIMEOUT_SECONDS,
+    )
+    assert "n2 signs backups" in first.run_ctl("backup", "list")
 
 
-def test_the_saved_credentials_reach_the_archive_but_no_error(machines: Machines) -> None:
+def test_saved_credentials_are_used_but_not_shown_in_errors(machines: SimulatedHostFactory) -> None:
     """The member is started without any variables, and nothing listens at the store's address."""
     machine = machines("n1")
     machine.up()
     machine.stop()
-    write(
-        machine.home.backup_variables,
+    write_private_file(
+        machine.member_dir.backup_env_file,
         f"AWS_ENDPOINT_URL=http://127.0.0.1:{free_port()}\nAWS_ALLOW_HTTP=true\n"
         "AWS_ACCESS_KEY_ID=the-key-id\nAWS_SECRET_ACCESS_KEY=very/secret\n",
     )
-    write(machine.home.config, f"{read(machine.home.config)}backup-to: s3://bucket/prod\n")
-    assert "Cannot set up backups: s3://other cannot be" in machine.fails("--backup-to=s3://other")
-    machine.begin("--backup-to=s3://bucket/prod")  # an archive that is down prevents no restart
-    machine.line_with("is ready")
+    write_private_file(
+        machine.member_dir.config_file,
+        f"{read_text_or_empty(machine.member_dir.config_file)}backup-to: s3://bucket/prod\n",
+    )
+    assert "Cannot set up backups: s3://other cannot be" in machine.expect_up_failure(
+        "--backup-to=s3://other"
+    )
+    machine.spawn_kvorum_up(
+        "--backup-to=s3://bucket/prod"
+    )  # an archive that is down prevents no restart
+    machine.wait_for_line("is ready")
     machine.stop()
-    machine.begin()
-    machine.line_with("is ready")
-    error = machine.ctl("backup", "list", code=1)
+    machine.spawn_kvorum_up()
+    machine.wait_for_line("is ready")
+    error = machine.run_ctl("backup", "list", code=1)
     assert "s3://bucket/prod cannot be listed: Connection refused" in error
     assert "secret" not in error
 
 
 @pytest.mark.parametrize("url", ["s3://id:very/secret@bucket", "s3://id:secret@bucket"])
-def test_credentials_in_a_url_are_refused_and_not_shown(home: Home, url: str) -> None:
-    with pytest.raises(Trouble, match=r"s3://<hidden>@bucket: .* must not contain"):
-        backups.choose(home, url)
+def test_credentials_in_url_are_rejected_and_redacted(member_dir: MemberDir, url: str) -> None:
+    with pytest.raises(SetupError, match=r"s3://<hidden>@bucket: .* must not contain"):
+        backups.resolve_backup_config(member_dir, url)
 
 
-def test_only_lasting_credentials_of_the_store_are_saved(home: Home) -> None:
-    write(home.config, "backup-to: s3://bucket\n")
+def test_only_long_lived_credentials_for_chosen_store_are_saved(member_dir: MemberDir) -> None:
+    write_private_file(member_dir.config_file, "backup-to: s3://bucket\n")
     os.environ.update(AWS_ACCESS_KEY_ID="a", AWS_SECRET_ACCESS_KEY="b", AZURE_CLIENT_ID="c")
-    backups.apply(home, backups.choose(home, "s3://bucket"), print)
-    assert list(read_variables(home.backup_variables)) == [
+    backups.save_backup_config(
+        member_dir, backups.resolve_backup_config(member_dir, "s3://bucket"), print
+    )
+    assert list(read_env_file_or_empty(member_dir.backup_env_file)) == [
         "AWS_ACCESS_KEY_ID",
         "AWS_SECRET_ACCESS_KEY",
     ]
-    assert os.stat(home.backup_variables).st_mode & 0o777 == 0o600
+    assert os.stat(member_dir.backup_env_file).st_mode & 0o777 == 0o600
     os.environ.update(AWS_SESSION_TOKEN="d", AWS_REGION="e")
     os.environ.update(AWS_ACCESS_KEY_ID="temporary")
-    assert backups.choose(home, "s3://bucket").variables == {
+    assert backups.resolve_backup_config(member_dir, "s3://bucket").variables == {
         "AWS_ACCESS_KEY_ID": "a",
         "AWS_SECRET_ACCESS_KEY": "b",
         "AWS_REGION": "e",
     }
 
 
-def test_the_files_of_a_service_cannot_mislead_root(home: Home, tmp_path: Path) -> None:
+def test_service_owned_files_cannot_escalate_to_root(member_dir: MemberDir, tmp_path: Path) -> None:
     victim = tmp_path / "victim"
     victim.write_text("untouched")
-    os.symlink(victim, f"{home.config}.part")
-    write(home.config, "backup-to: s3://bucket\n")
+    os.symlink(victim, f"{member_dir.config_file}.part")
+    write_private_file(member_dir.config_file, "backup-to: s3://bucket\n")
     assert victim.read_text() == "untouched"
-    write(home.backup_variables, "LD_PRELOAD=evil.so\nAWS_REGION=e\n")
-    backups.choose(home, "s3://bucket")
+    write_private_file(member_dir.backup_env_file, "LD_PRELOAD=evil.so\nAWS_REGION=e\n")
+    backups.resolve_backup_config(member_dir, "s3://bucket")
     assert "LD_PRELOAD" not in os.environ
 
 
-def test_other_settings_and_comments_stay(home: Home, tmp_path: Path) -> None:
+def test_other_settings_and_comments_are_preserved(member_dir: MemberDir, tmp_path: Path) -> None:
     for name in "ab":
-        backups.apply(home, backups.choose(home, f"file://{tmp_path}/{name}"), print)
-        assert read(home.config) == f"# mine\nname: n1\nbackup-to: file://{tmp_path}/{name}\n"
-    write(home.config, f"{read(home.config)}backup-keep: 9d\n")
-    backups.apply(home, backups.choose(home, backups.OFF), print)
-    assert read(home.config) == "# mine\nname: n1\n"
+        backups.save_backup_config(
+            member_dir,
+            backups.resolve_backup_config(member_dir, f"file://{tmp_path}/{name}"),
+            print,
+        )
+        assert (
+            read_text_or_empty(member_dir.config_file)
+            == f"# mine\nname: n1\nbackup-to: file://{tmp_path}/{name}\n"
+        )
+    write_private_file(
+        member_dir.config_file, f"{read_text_or_empty(member_dir.config_file)}backup-keep: 9d\n"
+    )
+    backups.save_backup_config(
+        member_dir, backups.resolve_backup_config(member_dir, backups.BACKUPS_OFF), print
+    )
+    assert read_text_or_empty(member_dir.config_file) == "# mine\nname: n1\n"
 
 
-def test_the_service_may_write_to_the_archive(
-    home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_systemd_unit_allows_writes_to_archive(
+    member_dir: MemberDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     units = []
-    monkeypatch.setattr(service, "_install", lambda unit, _: units.append(unit) or 0)
-    monkeypatch.setattr(service, "closed_to", lambda *_: None)
-    os.mkdir(home.data)
-    os.environ["KVORUM_DIR"] = home.folder
+    monkeypatch.setattr(service, "_install_unit", lambda unit, _: units.append(unit) or 0)
+    monkeypatch.setattr(service, "find_unreadable_path", lambda *_: None)
+    os.mkdir(member_dir.data_dir)
+    os.environ["KVORUM_DIR"] = member_dir.path
     for flags in (["--backup-to", f"file://{tmp_path}/archive"], []):
         assert service.main(["install", *flags]) == 0
-        assert f"ReadWritePaths={home.folder} -{tmp_path}/archive\n" in units[-1]
+        assert f"ReadWritePaths={member_dir.path} -{tmp_path}/archive\n" in units[-1]
         assert " up\n" in units[-1]

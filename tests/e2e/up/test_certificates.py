@@ -8,55 +8,63 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from cryptography import x509
 
-from kvorum.commands.up.attending import look_after
-from kvorum.commands.up.authority import MEMBER_LIFE, Authority, issue, make_authority, renewal
-from kvorum.commands.up.certificates import config_of
-from kvorum.commands.up.home import read, write
-from tests.harness.machines import Machines
+from kvorum.commands.up.attending import run_maintenance
+from kvorum.commands.up.authority import (
+    MEMBER_CERT_VALIDITY,
+    CertificateAuthority,
+    create_ca,
+    get_renewal_time,
+    issue_member_certificate,
+)
+from kvorum.commands.up.certificates import load_member_config
+from kvorum.commands.up.home import read_text_or_empty, write_private_file
+from tests.harness.machines import SimulatedHostFactory
 from tests.harness.wait import wait_for
 
 
-def test_when() -> None:
-    made = issue(make_authority(), "n1", ["127.0.0.1", "kv.example", "::1"])
-    due = renewal(made)
-    assert due - datetime.now(UTC) < MEMBER_LIFE * 0.7
-    certificate = x509.load_pem_x509_certificate(made.encode())
-    assert certificate.not_valid_after_utc - due > timedelta(days=100)
+def test_renewal_is_due_long_before_expiry() -> None:
+    pem = issue_member_certificate(create_ca(), "n1", ["127.0.0.1", "kv.example", "::1"])
+    renew_at = get_renewal_time(pem)
+    assert renew_at - datetime.now(UTC) < MEMBER_CERT_VALIDITY * 0.7
+    certificate = x509.load_pem_x509_certificate(pem.encode())
+    assert certificate.not_valid_after_utc - renew_at > timedelta(days=100)
 
 
-def test_while_a_member_runs(machines: Machines) -> None:
+def test_running_member_serves_renewed_certificate(machines: SimulatedHostFactory) -> None:
     first = machines("n1")
     first.up()
-    home = first.home
-    config = config_of(home.config)
-    before = shown(first.address)
-    made = read(home.certificate)
-    look_after(home, config, datetime.now(UTC))
-    assert read(home.certificate) == made
-    look_after(home, config, renewal(made) + timedelta(seconds=1))
-    wait_for(lambda: shown(first.address) != before, "another certificate")
-    assert first.ctl("put", "a", "b") == "OK\n"
+    member_dir = first.member_dir
+    config = load_member_config(member_dir.config_file)
+    before = fetch_server_certificate(first.address)
+    pem = read_text_or_empty(member_dir.cert_file)
+    run_maintenance(member_dir, config, datetime.now(UTC))
+    assert read_text_or_empty(member_dir.cert_file) == pem
+    run_maintenance(member_dir, config, get_renewal_time(pem) + timedelta(seconds=1))
+    wait_for(lambda: fetch_server_certificate(first.address) != before, "another certificate")
+    assert first.run_ctl("put", "a", "b") == "OK\n"
 
 
-def test_at_a_start_by_the_settings_alone(
-    machines: Machines, monkeypatch: pytest.MonkeyPatch
+def test_start_with_config_file_renews_expired_certificate(
+    machines: SimulatedHostFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`kvorum --config-file` does for a member what `kvorum up` does. This one was off for so long
     that its certificate has ended."""
     first = machines("n1")
     first.up()
     first.stop()
-    home = first.home
-    monkeypatch.setattr("kvorum.commands.up.authority.MEMBER_LIFE", timedelta(seconds=0))
-    authority = Authority(read(home.authority), read(home.authority_key))
-    write(home.certificate, issue(authority, "n1", ["127.0.0.1"]))
-    first.start("--config-file", home.config)
-    first.ctl("endpoint", "health", "--wait=1m")
-    assert first.ctl("put", "a", "b") == "OK\n"
-    assert renewal(read(home.certificate)) > datetime.now(UTC)
+    member_dir = first.member_dir
+    monkeypatch.setattr("kvorum.commands.up.authority.MEMBER_CERT_VALIDITY", timedelta(seconds=0))
+    ca = CertificateAuthority(
+        read_text_or_empty(member_dir.ca_cert_file), read_text_or_empty(member_dir.ca_key_file)
+    )
+    write_private_file(member_dir.cert_file, issue_member_certificate(ca, "n1", ["127.0.0.1"]))
+    first.spawn_kvorum("--config-file", member_dir.config_file)
+    first.run_ctl("endpoint", "health", "--wait=1m")
+    assert first.run_ctl("put", "a", "b") == "OK\n"
+    assert get_renewal_time(read_text_or_empty(member_dir.cert_file)) > datetime.now(UTC)
 
 
-def shown(address: str) -> str:
+def fetch_server_certificate(address: str) -> str:
     """The certificate of a server."""
     host, _, port = address.partition(":")
     return ssl.get_server_certificate((host, int(port)))

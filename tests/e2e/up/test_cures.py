@@ -16,25 +16,25 @@ import pytest
 from kvorum.client import Error
 from kvorum.client.methods import ALARM
 from kvorum.commands.up import decide, moving
-from kvorum.commands.up.home import Home, read, write
+from kvorum.commands.up.home import MemberDir, read_text_or_empty, write_private_file
 from kvorum.common.pb import etcdserverpb as pb
-from tests.harness.forked import run_tool
-from tests.harness.machines import ENVIRONMENT, Machine, Machines
-from tests.harness.ports import two_free_ports
+from tests.harness.forked import run_cli_tool
+from tests.harness.machines import BASE_ENV, SimulatedHost, SimulatedHostFactory
+from tests.harness.ports import find_free_port_pair
 from tests.harness.wait import wait_for
 
-Trio = tuple[Machine, Machine, Machine]
+ThreeMachines = tuple[SimulatedHost, SimulatedHost, SimulatedHost]
 
 
 @pytest.fixture(scope="module")
-def trio(shared_machines: Machines) -> Trio:
+def cluster(shared_machines: SimulatedHostFactory) -> ThreeMachines:
     first, second, third = map(shared_machines, ("n1", "n2", "n3"))
     third.up("--join", second.up("--join", first.up()))
     return first, second, third
 
 
 @pytest.fixture(scope="module")
-def pasted() -> Iterator[list[subprocess.Popen[bytes]]]:
+def background_shells() -> Iterator[list[subprocess.Popen[bytes]]]:
     """The shells that run pasted commands."""
     shells: list[subprocess.Popen[bytes]] = []
     yield shells
@@ -44,78 +44,96 @@ def pasted() -> Iterator[list[subprocess.Popen[bytes]]]:
         shell.wait()
 
 
-def findings(machine: Machine) -> dict[str, Any]:
+def get_doctor_findings(machine: SimulatedHost) -> dict[str, Any]:
     """Return the unresolved findings by rule."""
-    environment = ENVIRONMENT | {"KVORUM_DIR": machine.home.folder}
-    found = json.loads(run_tool(["kvorumctl", "doctor", "-w", "json"], environment).out)
-    return {one["rule"]: one for one in found.get("findings", ()) if not one.get("ended")}
+    environment = BASE_ENV | {"KVORUM_DIR": machine.member_dir.path}
+    report = json.loads(run_cli_tool(["kvorumctl", "doctor", "-w", "json"], environment).stdout)
+    return {
+        finding["rule"]: finding
+        for finding in report.get("findings", ())
+        if not finding.get("ended")
+    }
 
 
-def voters(machine: Machine) -> list[str]:
-    with suppress(Error), machine.client() as client:
-        return sorted(one.name for one in client.cluster.members() if not one.learner)
+def list_voter_names(machine: SimulatedHost) -> list[str]:
+    with suppress(Error), machine.make_client() as client:
+        return sorted(member.name for member in client.cluster.members() if not member.learner)
     return []
 
 
-def test_a_member_moves(trio: Trio) -> None:
-    first, second, _ = trio
+def test_member_moves_to_new_address(cluster: ThreeMachines) -> None:
+    first, second, _ = cluster
     second.stop()
-    port = two_free_ports()
+    port = find_free_port_pair()
     second.address = f"127.0.0.2:{port}"
-    second.start("up", "--data-dir", second.home.folder, "--advertise", second.address)
-    second.line_with(f"n2 is ready at https://{second.address}.")
-    with first.client() as client:
-        [moved] = [one for one in client.cluster.members() if one.name == "n2"]
+    second.spawn_kvorum("up", "--data-dir", second.member_dir.path, "--advertise", second.address)
+    second.wait_for_line(f"n2 is ready at https://{second.address}.")
+    with first.make_client() as client:
+        [moved] = [member for member in client.cluster.members() if member.name == "n2"]
     assert moved.peer_urls == [f"https://127.0.0.2:{port + 1}"]
-    second.ctl("put", "moved", "yes")
-    wait_for(lambda: "silent" not in findings(first), "a response from the new address")
+    second.run_ctl("put", "moved", "yes")
+    wait_for(lambda: "silent" not in get_doctor_findings(first), "a response from the new address")
 
 
-def test_corrupt_to_the_end(trio: Trio, pasted: list[subprocess.Popen[bytes]]) -> None:
+def test_doctor_advice_replaces_corrupt_member(
+    cluster: ThreeMachines, background_shells: list[subprocess.Popen[bytes]]
+) -> None:
     """The cure starts on the corrupt member's own machine, and that member created the cluster, so
     its settings do not list the others."""
-    first, second, _ = trio
-    first.ctl("put", "kept", "yes")
-    with first.client() as client:
-        [old] = [one.id for one in client.cluster.members() if one.name == "n1"]
-        alarm = pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, memberID=old, alarm=pb.CORRUPT)
-        client.cluster._ask(ALARM, alarm)
-    assert "the CORRUPT alarm is not for n2" in first.ctl("member", "replace", "n2", code=1)
-    said = first.ctl(*findings(first)["corrupt"]["command"].split()[1:])
-    second.ctl("put", "works", "again")
-    first.line_with("This member was removed")
+    first, second, _ = cluster
+    first.run_ctl("put", "kept", "yes")
+    with first.make_client() as client:
+        [old_id] = [member.id for member in client.cluster.members() if member.name == "n1"]
+        alarm = pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, memberID=old_id, alarm=pb.CORRUPT)
+        client.cluster._call(ALARM, alarm)
+    assert "the CORRUPT alarm is not for n2" in first.run_ctl("member", "replace", "n2", code=1)
+    output = first.run_ctl(*get_doctor_findings(first)["corrupt"]["command"].split()[1:])
+    second.run_ctl("put", "works", "again")
+    first.wait_for_line("This member was removed")
 
-    step = wait_for(lambda: findings(second).get("silent"), "the next step")
-    assert (step["on"], step["command"]) == ("n1", said.splitlines()[-1])
-    pasted.append(
-        subprocess.Popen(step["command"], shell=True, env=ENVIRONMENT, start_new_session=True)
+    finding = wait_for(lambda: get_doctor_findings(second).get("silent"), "the next step")
+    assert (finding["on"], finding["command"]) == ("n1", output.splitlines()[-1])
+    background_shells.append(
+        subprocess.Popen(finding["command"], shell=True, env=BASE_ENV, start_new_session=True)
     )
-    wait_for(lambda: voters(first) == ["n1", "n2", "n3"], "the promotion of n1", timeout=60)
-    assert first.ctl("get", "--print-value-only", "kept") == "yes\n"
-    wait_for(lambda: not {"corrupt", "silent", "even"} & {*findings(second)}, "a healthy cluster")
+    wait_for(
+        lambda: list_voter_names(first) == ["n1", "n2", "n3"], "the promotion of n1", timeout=60
+    )
+    assert first.run_ctl("get", "--print-value-only", "kept") == "yes\n"
+    wait_for(
+        lambda: not {"corrupt", "silent", "even"} & {*get_doctor_findings(second)},
+        "a healthy cluster",
+    )
 
 
-def test_how_a_member_ran_survives_a_restart_of_the_others(trio: Trio) -> None:
-    _, second, third = trio
-    stored = Path(second.home.data, "member", "launches")
-    folder = third.home.folder.encode()
-    wait_for(lambda: stored.exists() and folder in stored.read_bytes(), "the record of n3's start")
+def test_launch_command_of_dead_member_survives_peer_restart(cluster: ThreeMachines) -> None:
+    _, second, third = cluster
+    launches_path = Path(second.member_dir.data_dir, "member", "launches")
+    directory = third.member_dir.path.encode()
+    wait_for(
+        lambda: launches_path.exists() and directory in launches_path.read_bytes(),
+        "the record of n3's start",
+    )
     third.stop(signal.SIGKILL)
     second.stop()
-    second.begin()
-    second.line_with("n2 is ready")
-    silent = findings(second)["silent"]
-    assert silent["command"].endswith(f"kvorum up --data-dir {third.home.folder}")
+    second.spawn_kvorum_up()
+    second.wait_for_line("n2 is ready")
+    silent = get_doctor_findings(second)["silent"]
+    assert silent["command"].endswith(f"kvorum up --data-dir {third.member_dir.path}")
     assert silent["on"] == "n3"
 
 
-def test_how_to_start_the_only_member(machines: Machines) -> None:
-    only = machines("n1")
-    only.up()
-    wait_for(Path(only.home.data, "member", "launches").exists, "the record of the start")
-    only.stop(signal.SIGKILL)
-    commands = [one.get("command", "") for one in findings(only).values()]
-    assert any(one.endswith(f"kvorum up --data-dir {only.home.folder}") for one in commands)
+def test_doctor_suggests_start_command_for_only_member(machines: SimulatedHostFactory) -> None:
+    machine = machines("n1")
+    machine.up()
+    wait_for(
+        Path(machine.member_dir.data_dir, "member", "launches").exists, "the record of the start"
+    )
+    machine.stop(signal.SIGKILL)
+    commands = [finding.get("command", "") for finding in get_doctor_findings(machine).values()]
+    assert any(
+        command.endswith(f"kvorum up --data-dir {machine.member_dir.path}") for command in commands
+    )
 
 
 @pytest.mark.parametrize(
@@ -129,30 +147,38 @@ def test_how_to_start_the_only_member(machines: Machines) -> None:
         (("10.0.0.1", "db.example"), ("10.0.0.2", ""), ("10.0.0.2:2379", "db.example:2379")),
     ],
 )
-def test_where_a_member_moves(
+def test_flags_determine_new_addresses(
     before: tuple[str, str], flags: tuple[str, str], after: tuple[str, str]
 ) -> None:
-    new = moving.destination(decide.place(*before, "", tls=True), *flags)
-    assert (new.listens.netloc, new.advertised.netloc) == after
+    new = moving.choose_new_addresses(decide.choose_addresses(*before, "", tls=True), *flags)
+    assert (new.listen_url.netloc, new.advertise_url.netloc) == after
 
 
-@pytest.mark.parametrize(("noted", "moves"), [(" default route", True), ("", False), (None, False)])
-def test_the_machine_has_a_new_address(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, noted: str | None, moves: bool
+@pytest.mark.parametrize(
+    ("recorded_suffix", "should_move"), [(" default route", True), ("", False), (None, False)]
+)
+def test_member_follows_changed_default_route_address(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, recorded_suffix: str | None, should_move: bool
 ) -> None:
     """Only a member on the default route's network follows it. If the machine never had the
     address, a router translates it."""
     from kvorum.commands.up import main
 
-    home, port = Home(str(tmp_path)), two_free_ports()
-    at = decide.place(f"127.0.0.1:{port}", "192.0.2.7", "", tls=False)
-    settings = decide.settings(home, "n1", at, disk=1 << 30) | decide.new_cluster("n1", at, "t")
-    write(home.config, decide.render(settings) + "# my comment\n")
-    os.makedirs(f"{home.data}/member")
-    if noted is not None:
-        write(home.address, f"192.0.2.7{noted}\n")
-    monkeypatch.setattr(main, "default_host", lambda: "127.0.0.3")
-    main.prepare(home, main.parser().parse_args([]))
-    assert ("192.0.2.7" not in read(home.config)) == moves
-    assert (f"n1=http://127.0.0.3:{port + 1}" in read(home.config)) == moves
-    assert read(home.config).endswith("# my comment\n")
+    member_dir, port = MemberDir(str(tmp_path)), find_free_port_pair()
+    addresses = decide.choose_addresses(f"127.0.0.1:{port}", "192.0.2.7", "", tls=False)
+    settings = decide.build_member_settings(
+        member_dir, "n1", addresses, disk_bytes=1 << 30
+    ) | decide.build_new_cluster_settings("n1", addresses, "t")
+    write_private_file(
+        member_dir.config_file, decide.render_config_file(settings) + "# my comment\n"
+    )
+    os.makedirs(f"{member_dir.data_dir}/member")
+    if recorded_suffix is not None:
+        write_private_file(member_dir.address_file, f"192.0.2.7{recorded_suffix}\n")
+    monkeypatch.setattr(main, "detect_default_host", lambda: "127.0.0.3")
+    main.prepare_member_dir(member_dir, main.build_parser().parse_args([]))
+    assert ("192.0.2.7" not in read_text_or_empty(member_dir.config_file)) == should_move
+    assert (
+        f"n1=http://127.0.0.3:{port + 1}" in read_text_or_empty(member_dir.config_file)
+    ) == should_move
+    assert read_text_or_empty(member_dir.config_file).endswith("# my comment\n")

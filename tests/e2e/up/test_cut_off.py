@@ -14,122 +14,129 @@ from typing import Any
 import pytest
 
 from kvorum.client.blocking.transport import Transport
-from kvorum.commands.up.founding import give_up
-from kvorum.commands.up.home import ClusterAccess, Home, read, write
-from kvorum.commands.up.invitations import invite
-from kvorum.commands.up.main import parser, prepare
-from tests.harness.machines import ENVIRONMENT, Machines
+from kvorum.commands.up.founding import discard_incomplete_bootstrap
+from kvorum.commands.up.home import ClusterAccess, MemberDir, read_text_or_empty, write_private_file
+from kvorum.commands.up.invitations import issue_join_token
+from kvorum.commands.up.main import build_parser, prepare_member_dir
+from tests.harness.machines import BASE_ENV, SimulatedHostFactory
 
 
-class Cut(BaseException):
+class SimulatedPowerLoss(BaseException):
     """The machine has lost its power. Nobody can handle that."""
 
 
 @contextmanager
-def cut_after(steps: int) -> Iterator[None]:
-    """Go on until so many files were written and requests answered, then raise `Cut`."""
-    left = steps
+def interrupt_after(steps: int) -> Iterator[None]:
+    """Go on until so many files were written and requests answered, then raise `SimulatedPowerLoss`."""
+    remaining = steps
 
-    def cutting(do: Any) -> Any:
-        def step(*args: Any, **kwargs: Any) -> Any:
-            nonlocal left
-            done = do(*args, **kwargs)
-            left -= 1
-            if left == 0:
-                raise Cut
-            return done
+    def count_as_step(function: Any) -> Any:
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            nonlocal remaining
+            result = function(*args, **kwargs)
+            remaining -= 1
+            if remaining == 0:
+                raise SimulatedPowerLoss
+            return result
 
-        return step
+        return wrapper
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(os, "replace", cutting(os.replace))
-        patch.setattr(Transport, "_send", cutting(Transport._send))
+        patch.setattr(os, "replace", count_as_step(os.replace))
+        patch.setattr(Transport, "_send", count_as_step(Transport._send))
         yield
 
 
-def test_joining(machines: Machines) -> None:
+def test_interrupted_join_can_be_rerun(machines: SimulatedHostFactory) -> None:
     """Whatever was done before: the same command, with the same token, ends with one new member in
     the place of another, and the token is useless."""
     first = machines("n1")
     first.up()
     for steps in count(1):
-        newcomer = machines(f"cut-{steps}")
-        with first.client() as client:
-            token = invite(first.home, client)
-            lost = client.cluster.add_member(f"http://127.0.0.1:{steps}", learner=True)
-        was_cut = True
-        flags = ["--join", str(token), "--replace", f"{lost.id:x}"]
-        wanted = parser().parse_args([*newcomer.flags, *flags])
+        joiner = machines(f"cut-{steps}")
+        with first.make_client() as client:
+            token = issue_join_token(first.member_dir, client)
+            dead_member = client.cluster.add_member(f"http://127.0.0.1:{steps}", learner=True)
+        was_interrupted = True
+        flags = ["--join", str(token), "--replace", f"{dead_member.id:x}"]
+        args = build_parser().parse_args([*joiner.flags, *flags])
         try:
-            with cut_after(steps):
-                prepare(newcomer.home, wanted)
-                was_cut = False
-        except Cut:
+            with interrupt_after(steps):
+                prepare_member_dir(joiner.member_dir, args)
+                was_interrupted = False
+        except SimulatedPowerLoss:
             pass
-        prepare(newcomer.home, wanted)
-        assert f"{newcomer.name}=https://127.0.0.1" in read(newcomer.home.config)
-        with first.client() as client:
+        prepare_member_dir(joiner.member_dir, args)
+        assert f"{joiner.name}=https://127.0.0.1" in read_text_or_empty(
+            joiner.member_dir.config_file
+        )
+        with first.make_client() as client:
             assert token.user not in {*client.auth.users(), *client.auth.roles()}
             assert client.get(f"kvorum/join/{token.user}") is None
-        assert not os.path.exists(newcomer.home.join_key)
-        if not was_cut:
+        assert not os.path.exists(joiner.member_dir.join_key_file)
+        if not was_interrupted:
             break
-        with first.client() as client:
-            (added,) = (one for one in client.cluster.members() if one.learner)
+        with first.make_client() as client:
+            (added,) = (member for member in client.cluster.members() if member.learner)
             client.cluster.remove_member(added.id)
     assert steps > 15
-    newcomer.up(*flags)
-    assert newcomer.ctl("put", "a", "b") == "OK\n"
+    joiner.up(*flags)
+    assert joiner.run_ctl("put", "a", "b") == "OK\n"
 
 
 @pytest.mark.parametrize("step", ["_make_users", "durable_rename"])
-def test_founding(machines: Machines, step: str) -> None:
+def test_interrupted_bootstrap_can_be_rerun(machines: SimulatedHostFactory, step: str) -> None:
     """What is left by a process that ends after a step is no hindrance."""
     first = machines("n1")
-    program = f"""
+    script = f"""
 import os, sys
 from kvorum.commands.cli.server import main
 from kvorum.commands.up import founding
 do = founding.{step}
 def last(*args, **kwargs):
     do(*args, **kwargs)
-    if os.path.exists({first.home.draft!r}) or os.path.exists({first.home.config!r}):
+    if os.path.exists({first.member_dir.draft_config_file!r}) or os.path.exists({first.member_dir.config_file!r}):
         os._exit(9)
 founding.{step} = last
 main(["up", *sys.argv[1:]])
 """
-    command = [sys.executable, "-c", program, *first.flags]
-    done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, timeout=60, check=False)
-    assert done.returncode == 9, done.stderr
-    first.begin()
-    first.line_with("n1 is ready")
-    assert first.ctl("put", "a", "b") == "OK\n"
+    command = [sys.executable, "-c", script, *first.flags]
+    result = subprocess.run(command, env=BASE_ENV, capture_output=True, timeout=60, check=False)
+    assert result.returncode == 9, result.stderr
+    first.spawn_kvorum_up()
+    first.wait_for_line("n1 is ready")
+    assert first.run_ctl("put", "a", "b") == "OK\n"
 
 
-def test_founding_and_then_joining(machines: Machines) -> None:
+def test_join_succeeds_after_interrupted_bootstrap(machines: SimulatedHostFactory) -> None:
     """Who has typed the wrong command first is not held to it."""
     first, second = machines("n1"), machines("n2")
     token = first.up()
-    Path(second.home.folder).mkdir()
-    Path(second.home.draft).write_text("name: n2\n")
-    Path(second.home.access_file).write_text(ClusterAccess("a", "b", "c").text())
+    Path(second.member_dir.path).mkdir()
+    Path(second.member_dir.draft_config_file).write_text("name: n2\n")
+    Path(second.member_dir.access_file).write_text(ClusterAccess("a", "b", "c").format_env_file())
     second.up("--join", token)
-    assert second.ctl("put", "a", "b") == "OK\n"
+    assert second.run_ctl("put", "a", "b") == "OK\n"
 
 
-def test_a_founding_that_is_given_up_leaves_no_authority(tmp_path: Path) -> None:
+def test_abandoned_bootstrap_leaves_no_ca(tmp_path: Path) -> None:
     """It would make a cluster without TLS look like one that has it."""
-    home = Home(str(tmp_path))
-    for path in (home.draft, home.access_file, home.authority, home.authority_key):
-        write(path, "x")
-    give_up(home)
+    member_dir = MemberDir(str(tmp_path))
+    for path in (
+        member_dir.draft_config_file,
+        member_dir.access_file,
+        member_dir.ca_cert_file,
+        member_dir.ca_key_file,
+    ):
+        write_private_file(path, "x")
+    discard_incomplete_bootstrap(member_dir)
     assert [path for path in tmp_path.rglob("*") if path.is_file()] == []
 
 
-def test_joining_and_then_founding(machines: Machines) -> None:
+def test_bootstrap_is_refused_after_interrupted_join(machines: SimulatedHostFactory) -> None:
     """A machine that has begun to join does not become a cluster of its own by a word left out."""
     first = machines("n1")
-    Path(first.home.folder).mkdir()
-    Path(first.home.access_file).write_text(ClusterAccess("a", "b", "c").text())
-    assert "never finished joining" in first.fails()
-    assert "This is not a join token" in first.fails("--join", "")
+    Path(first.member_dir.path).mkdir()
+    Path(first.member_dir.access_file).write_text(ClusterAccess("a", "b", "c").format_env_file())
+    assert "never finished joining" in first.expect_up_failure()
+    assert "This is not a join token" in first.expect_up_failure("--join", "")

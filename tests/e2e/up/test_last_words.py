@@ -13,80 +13,88 @@ from pathlib import Path
 import pytest
 
 from kvorum.client.errors import Error
-from kvorum.commands.up.home import Home, read
-from kvorum.member.ipc.lastwords import read_file
-from tests.harness.machines import SECONDS, Machine, Machines
-from tests.harness.member import ended
+from kvorum.commands.up.home import MemberDir, read_text_or_empty
+from kvorum.member.ipc.lastwords import read_exit_report_file
+from tests.harness.machines import TIMEOUT_SECONDS, SimulatedHost, SimulatedHostFactory
+from tests.harness.member import wait_for_exit_code
 from tests.harness.wait import wait_for
 
 
 @pytest.fixture
-def disk(tmp_path: Path) -> Iterator[Path]:
-    point = tmp_path / "disk"
-    point.mkdir()
-    mount = ["mount", "-t", "tmpfs", "-o", "size=400m", "tmpfs", str(point)]
+def small_disk(tmp_path: Path) -> Iterator[Path]:
+    mount_point = tmp_path / "disk"
+    mount_point.mkdir()
+    mount = ["mount", "-t", "tmpfs", "-o", "size=400m", "tmpfs", str(mount_point)]
     if subprocess.run(mount, capture_output=True, check=False).returncode:
         pytest.skip("no permission to mount a file system")
-    yield point
-    subprocess.run(["umount", "-l", str(point)], check=False)
+    yield mount_point
+    subprocess.run(["umount", "-l", str(mount_point)], check=False)
 
 
-def fill(disk: Path) -> Path:
-    with suppress(OSError), (disk / "filler").open("wb", buffering=0) as file:
+def fill_disk(mount_point: Path) -> Path:
+    with suppress(OSError), (mount_point / "filler").open("wb", buffering=0) as file:
         while True:
             file.write(bytes(1 << 20))
-    return disk / "filler"
+    return mount_point / "filler"
 
 
-def peers_on_file(machine: Machine) -> list[str]:
-    speaker, _ = read_file(machine.home.data)
-    return speaker.peers if speaker else []
+def read_recorded_peers(machine: SimulatedHost) -> list[str]:
+    identity, _ = read_exit_report_file(machine.member_dir.data_dir)
+    return identity.peers if identity else []
 
 
-def until_doctor_says(machine: Machine, text: str, *, without: str = "\0") -> str:
-    def said() -> str | None:
-        found = machine.doctor()
-        return found if text in found and without not in found else None
+def wait_for_doctor_output(machine: SimulatedHost, text: str, *, without: str = "\0") -> str:
+    def poll_doctor() -> str | None:
+        output = machine.run_doctor()
+        return output if text in output and without not in output else None
 
-    return wait_for(said, f"{text!r} from doctor on {machine.name}", timeout=SECONDS)
+    return wait_for(poll_doctor, f"{text!r} from doctor on {machine.name}", timeout=TIMEOUT_SECONDS)
 
 
-def test_a_full_disk_then_a_lost_port_then_a_kill(machines: Machines, disk: Path) -> None:
+def test_doctor_reports_full_disk_port_conflict_and_kill(
+    machines: SimulatedHostFactory, small_disk: Path
+) -> None:
     first, second, third = machines("n1"), machines("n2"), machines("n3")
-    first.home = Home(str(disk / "kvorum"))
+    first.member_dir = MemberDir(str(small_disk / "kvorum"))
     third.up("--join", second.up("--join", first.up()))
     # The founder had no peers when it started.
-    wait_for(lambda: len(peers_on_file(first)) == 2, "both peers in the file", timeout=SECONDS)
-    filler, written = fill(disk), []
-    with first.client() as client, suppress(Error):
+    wait_for(
+        lambda: len(read_recorded_peers(first)) == 2,
+        "both peers in the file",
+        timeout=TIMEOUT_SECONDS,
+    )
+    filler, written = fill_disk(small_disk), []
+    with first.make_client() as client, suppress(Error):
         for number in range(1000):
             client.put(f"k{number}", "x" * 20_000)
             written.append(f"k{number}")
     assert first.process is not None
-    assert ended(first.process, SECONDS) == 1
-    assert "The member stopped because its disk is full: " in first.said
+    assert wait_for_exit_code(first.process, TIMEOUT_SECONDS) == 1
+    assert "The member stopped because its disk is full: " in first.output
     for machine in (first, second):
-        said = until_doctor_says(machine, "stopped because its disk is full")
-        assert f"Free space on the disk that holds {first.home.data}" in said
-    assert "received MsgTimeoutNow" in read(second.home.log) + read(third.home.log)
-    with second.client() as client:
+        output = wait_for_doctor_output(machine, "stopped because its disk is full")
+        assert f"Free space on the disk that holds {first.member_dir.data_dir}" in output
+    assert "received MsgTimeoutNow" in read_text_or_empty(
+        second.member_dir.log_file
+    ) + read_text_or_empty(third.member_dir.log_file)
+    with second.make_client() as client:
         assert all(client.get(key) is not None for key in written)
 
     filler.unlink()
     host, port = first.address.split(":")
     with socket.create_server((host, int(port) + 1)):
-        assert "already in use" in first.fails()
+        assert "already in use" in first.expect_up_failure()
     for machine in (first, third):
-        said = until_doctor_says(machine, "stopped because another program uses its port")
-        assert f"sport = :{int(port) + 1}" in said
+        output = wait_for_doctor_output(machine, "stopped because another program uses its port")
+        assert f"sport = :{int(port) + 1}" in output
 
-    first.begin()
-    first.line_with("is ready")
+    first.spawn_kvorum_up()
+    first.wait_for_line("is ready")
     # A second process fails, but must not speak for the running member.
-    twin = machines("twin")
-    twin.home, twin.address = first.home, first.address
-    assert "already in use" in twin.fails()
+    duplicate = machines("twin")
+    duplicate.member_dir, duplicate.address = first.member_dir, first.address
+    assert "already in use" in duplicate.expect_up_failure()
     first.stop(signal.SIGKILL)
     for machine in (first, second, third):
         # A member reuses its last diagnosis for a second.
-        until_doctor_says(machine, "not responding", without="stopped because")
+        wait_for_doctor_output(machine, "not responding", without="stopped because")

@@ -12,48 +12,55 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.machines import ENVIRONMENT
-from tests.harness.member import OURS, ended
-from tests.harness.need import need
-from tests.harness.network import Network, both_ways, inside, why_not
+from tests.harness.machines import BASE_ENV
+from tests.harness.member import KVORUM_BINARY, wait_for_exit_code
+from tests.harness.need import require_prerequisite
+from tests.harness.network import (
+    NamespaceNetwork,
+    get_netns_skip_reason,
+    make_bidirectional_links,
+    make_netns_command,
+)
 from tests.harness.wait import wait_for
 
 
-class Host:
+class NamespacedHost:
     """A machine of its own, but for the disk, of which it has a folder."""
 
-    def __init__(self, namespace: str, folder: Path) -> None:
+    def __init__(self, namespace: str, directory: Path) -> None:
         self._namespace = namespace
-        self._terminal = folder / "terminal"
-        self._env = ENVIRONMENT | {"KVORUM_DIR": str(folder / "kvorum")}
+        self._output_path = directory / "terminal"
+        self._env = BASE_ENV | {"KVORUM_DIR": str(directory / "kvorum")}
         self._process: subprocess.Popen[bytes] | None = None
-        folder.mkdir()
+        directory.mkdir()
         # As on any machine, there is a way to others.
         route = ["ip", "route", "add", "default", "dev", "peers"]
-        subprocess.run(inside(namespace, route), check=True)
+        subprocess.run(make_netns_command(namespace, route), check=True)
 
-    def up(self, *words: str) -> str:
+    def run_up(self, *args: str) -> str:
         """What the terminal shows, down to the token for the next machine."""
-        with self._terminal.open("wb") as terminal:
+        with self._output_path.open("wb") as output_file:
             self._process = subprocess.Popen(
-                inside(self._namespace, [str(OURS), "up", *words]),
+                make_netns_command(self._namespace, [str(KVORUM_BINARY), "up", *args]),
                 env=self._env,
                 stdin=subprocess.DEVNULL,
-                stdout=terminal,
-                stderr=terminal,
+                stdout=output_file,
+                stderr=output_file,
             )
 
-        def said() -> str | None:
+        def poll_output() -> str | None:
             assert self._process is not None
-            has_ended = self._process.poll() is not None
-            text = self._terminal.read_text()
-            assert not has_ended, text
+            has_exited = self._process.poll() is not None
+            text = self._output_path.read_text()
+            assert not has_exited, text
             return text if re.search(r"kvorum up --join \S+\n", text) else None
 
-        return wait_for(said, "a member that is ready", timeout=100)
+        return wait_for(poll_output, "a member that is ready", timeout=100)
 
-    def ctl(self, *words: str) -> str:
-        command = inside(self._namespace, [str(OURS.with_name("kvorumctl")), *words])
+    def run_ctl(self, *args: str) -> str:
+        command = make_netns_command(
+            self._namespace, [str(KVORUM_BINARY.with_name("kvorumctl")), *args]
+        )
         return subprocess.run(
             command, env=self._env, capture_output=True, text=True, check=True, timeout=60
         ).stdout
@@ -61,41 +68,43 @@ class Host:
     def kill(self) -> None:
         if self._process is not None:
             os.kill(self._process.pid, signal.SIGKILL)
-            ended(self._process, 60)
+            wait_for_exit_code(self._process, 60)
             self._process = None
 
 
 @pytest.fixture
-def network() -> Iterator[Network]:
-    need(not why_not(), why_not())
-    made = Network(4)
-    yield made
-    made.close()
+def network() -> Iterator[NamespaceNetwork]:
+    require_prerequisite(not get_netns_skip_reason(), get_netns_skip_reason())
+    net = NamespaceNetwork(4)
+    yield net
+    net.close()
 
 
-def token_of(said: str) -> str:
-    return said.split()[-1]
+def extract_token(output: str) -> str:
+    return output.split()[-1]
 
 
-def test_from_nothing_to_a_cluster_and_one_machine_lost(network: Network, tmp_path: Path) -> None:
-    hosts = [Host(one.namespace, tmp_path / f"{n}") for n, one in enumerate(network.places)]
+def test_cluster_forms_and_replaces_lost_machine(network: NamespaceNetwork, tmp_path: Path) -> None:
+    hosts = [
+        NamespacedHost(node.namespace, tmp_path / f"{n}") for n, node in enumerate(network.hosts)
+    ]
     first, second, third, fourth = hosts
     try:
-        said = first.up()
-        password = re.findall(r"password (\w+)", said)[0]
-        said = second.up("--join", token_of(said))
-        said = third.up("--join", token_of(said))
+        output = first.run_up()
+        password = re.findall(r"password (\w+)", output)[0]
+        output = second.run_up("--join", extract_token(output))
+        output = third.run_up("--join", extract_token(output))
         for number, host in enumerate(hosts[:3]):
-            put = host.ctl("--user", f"root:{password}", "put", f"{number}", "hello")
+            put = host.run_ctl("--user", f"root:{password}", "put", f"{number}", "hello")
             assert put == "OK\n"
-        lost = first.ctl("member", "list").splitlines()
-        (name,) = (line.split(", ")[2] for line in lost if network.places[1].peer in line)
+        member_lines = first.run_ctl("member", "list").splitlines()
+        (name,) = (line.split(", ")[2] for line in member_lines if network.hosts[1].peer_ip in line)
         second.kill()
-        network.disturb(cut=both_ways(1, 0, 2, 3))
-        said = fourth.up("--join", token_of(said), "--replace", name)
-        assert f"Removed {name} from the cluster. It was not running." in said
-        assert "3 members vote, so the cluster survives the loss of any 1 of them." in said
-        assert fourth.ctl("get", "0", "3", "--keys-only").split() == ["0", "1", "2"]
+        network.set_faults(cut=make_bidirectional_links(1, 0, 2, 3))
+        output = fourth.run_up("--join", extract_token(output), "--replace", name)
+        assert f"Removed {name} from the cluster. It was not running." in output
+        assert "3 members vote, so the cluster survives the loss of any 1 of them." in output
+        assert fourth.run_ctl("get", "0", "3", "--keys-only").split() == ["0", "1", "2"]
     finally:
         for host in hosts:
             host.kill()

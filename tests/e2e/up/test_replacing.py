@@ -11,109 +11,120 @@ from typing import cast
 import pytest
 
 from kvorum.client import Client, Member
-from kvorum.commands.tools.ctl.successors import choose_successor
-from kvorum.commands.tools.errors import Failure
-from kvorum.commands.up.replacing import intend
-from tests.harness.machines import ENVIRONMENT, Machine, Machines
+from kvorum.commands.tools.ctl.successors import choose_replacement
+from kvorum.commands.tools.errors import CommandError
+from kvorum.commands.up.replacing import record_pending_replacement
+from tests.harness.machines import BASE_ENV, SimulatedHost, SimulatedHostFactory
 from tests.harness.member import MemberFactory
 
-Pair = tuple[Machine, Machine]
+MachinePair = tuple[SimulatedHost, SimulatedHost]
 
 
 @pytest.fixture
-def pair(machines: Machines) -> Pair:
+def two_members(machines: SimulatedHostFactory) -> MachinePair:
     first, second = machines("n1"), machines("n2")
     second.up("--join", first.up())
     return first, second
 
 
-def names(machine: Machine) -> list[str]:
-    with machine.client() as client:
+def list_member_names(machine: SimulatedHost) -> list[str]:
+    with machine.make_client() as client:
         return sorted(member.name for member in client.cluster.members())
 
 
-def test_of_one_that_runs(pair: Pair, machines: Machines) -> None:
+def test_running_member_is_replaced(
+    two_members: MachinePair, machines: SimulatedHostFactory
+) -> None:
     """`member replace` says what to type on the machine that takes the place."""
-    first, second = pair
-    said = first.ctl("member", "replace", "n2")
-    assert said.startswith("n2 stays in the cluster until its successor can vote.")
-    assert names(first) == ["n1", "n2"]
-    command = said.splitlines()[1].split()
+    first, second = two_members
+    output = first.run_ctl("member", "replace", "n2")
+    assert output.startswith("n2 stays in the cluster until its successor can vote.")
+    assert list_member_names(first) == ["n1", "n2"]
+    command = output.splitlines()[1].split()
     assert command[:2] == ["kvorum", "up"]
     third = machines("n3")
     third.up(*command[2:])
-    assert "Removed n2 from the cluster. It has been replaced." in third.said
-    assert names(first) == ["n1", "n3"]
-    second.line_with("This member was removed from its cluster and has stopped.")
-    assert "the cluster has no member n2." in first.ctl("member", "replace", "n2", code=1)
+    assert "Removed n2 from the cluster. It has been replaced." in third.output
+    assert list_member_names(first) == ["n1", "n3"]
+    second.wait_for_line("This member was removed from its cluster and has stopped.")
+    assert "the cluster has no member n2." in first.run_ctl("member", "replace", "n2", code=1)
 
 
-def test_of_one_that_is_lost(machines: Machines) -> None:
+def test_dead_member_is_replaced(machines: SimulatedHostFactory) -> None:
     """With one command on a fourth machine."""
     first, second, third, fourth = map(machines, ("n1", "n2", "n3", "n4"))
     second.up("--join", first.up())
-    token = third.up("--join", first.ctl("member", "token").strip())
+    token = third.up("--join", first.run_ctl("member", "token").strip())
     second.stop(signal.SIGKILL)
-    assert "n2 is not running. If you added a member now" in fourth.fails("--join", token)
+    assert "n2 is not running. If you added a member now" in fourth.expect_up_failure(
+        "--join", token
+    )
     fourth.up("--join", token, "--replace", "n2")
-    assert "Removed n2 from the cluster. It was not running." in fourth.said
-    assert names(first) == ["n1", "n3", "n4"]
+    assert "Removed n2 from the cluster. It was not running." in fourth.output
+    assert list_member_names(first) == ["n1", "n3", "n4"]
 
 
-def test_in_a_cluster_that_up_has_not_made(members: MemberFactory, kvorum: Path) -> None:
+def test_replace_works_in_manually_configured_cluster(members: MemberFactory, kvorum: Path) -> None:
     """It has no tokens: what is to be typed instead is said, and the rest is done."""
     first, second = members(kvorum, name="m1"), members(kvorum, name="m2")
     first.start()
 
-    def replace() -> subprocess.CompletedProcess[str]:
+    def run_replace() -> subprocess.CompletedProcess[str]:
         return subprocess.run(
             [kvorum.with_name("kvorumctl"), "member", "replace", "m1"],
-            env=ENVIRONMENT | {"ETCDCTL_ENDPOINTS": first.endpoint, "KVORUM_DIR": "/missing"},
+            env=BASE_ENV | {"ETCDCTL_ENDPOINTS": first.endpoint, "KVORUM_DIR": "/missing"},
             capture_output=True,
             text=True,
             check=False,
         )
 
-    assert "member add NAME --learner" in replace().stdout
+    assert "member add NAME --learner" in run_replace().stdout
     peer_url = f"http://127.0.0.1:{second.peer_port}"
     with Client(first.endpoint) as client:
         client.cluster.add_member(peer_url, learner=True)
     cluster = f"m1=http://127.0.0.1:{first.peer_port},m2={peer_url}"
     second.flags = [f"--initial-cluster={cluster}", "--initial-cluster-state=existing"]
     second.spawn()
-    done = replace()
-    assert "Removed m1 from the cluster. It has been replaced." in done.stdout, done.stderr
+    result = run_replace()
+    assert "Removed m1 from the cluster. It has been replaced." in result.stdout, result.stderr
     assert first.wait_exit() == 0
 
 
-def test_by_one_that_has_just_joined(pair: Pair, machines: Machines) -> None:
+def test_replace_resumes_after_replacement_has_joined(
+    two_members: MachinePair, machines: SimulatedHostFactory
+) -> None:
     """Broken off after the successor was chosen, and said again."""
-    first, _ = pair
+    first, _ = two_members
     third = machines("n3")
-    third.up("--join", first.ctl("member", "token").strip())
-    with first.client() as client:
+    third.up("--join", first.run_ctl("member", "token").strip())
+    with first.make_client() as client:
         ids = {member.name: member.id for member in client.cluster.members()}
-        intend(client, ids["n2"], ids["n3"])
-    said = first.ctl("member", "replace", "n2")
-    assert said == "Removed n2 from the cluster. It has been replaced.\n"
-    assert names(first) == ["n1", "n3"]
+        record_pending_replacement(client, ids["n2"], ids["n3"])
+    output = first.run_ctl("member", "replace", "n2")
+    assert output == "Removed n2 from the cluster. It has been replaced.\n"
+    assert list_member_names(first) == ["n1", "n3"]
 
 
-def member(number: int, *, learner: bool = False) -> Member:
-    return Member(number, f"n{number}", [], [], learner)
+def make_member(member_id: int, *, learner: bool = False) -> Member:
+    return Member(member_id, f"n{member_id}", [], [], learner)
 
 
 @pytest.mark.parametrize(
-    ("roles", "successor"), [(["kvorum-replace-1-4", "kvorum-replace-2-3", "root"], 4), ([], 0)]
+    ("roles", "expected_id"), [(["kvorum-replace-1-4", "kvorum-replace-2-3", "root"], 4), ([], 0)]
 )
-def test_of_several_learners_only_the_chosen_one(roles: list[str], successor: int) -> None:
+def test_replace_selects_only_designated_learner(roles: list[str], expected_id: int) -> None:
     """Another one may be a read replica, which is never to vote."""
-    members = [member(1), member(2), member(3, learner=True), member(4, learner=True)]
+    members = [
+        make_member(1),
+        make_member(2),
+        make_member(3, learner=True),
+        make_member(4, learner=True),
+    ]
     client = cast("Client", SimpleNamespace(auth=SimpleNamespace(roles=lambda: roles)))
-    if successor:
-        assert choose_successor(client, members, members[0], []) == members[successor - 1]
+    if expected_id:
+        assert choose_replacement(client, members, members[0], []) == members[expected_id - 1]
     else:
-        with pytest.raises(Failure, match="because n3 and n4 are learners"):
-            choose_successor(client, members, members[0], [])
-    assert choose_successor(client, members, members[0], ["n3"]) == members[2]
-    assert choose_successor(client, members[:3], members[0], []) == members[2]
+        with pytest.raises(CommandError, match="because n3 and n4 are learners"):
+            choose_replacement(client, members, members[0], [])
+    assert choose_replacement(client, members, members[0], ["n3"]) == members[2]
+    assert choose_replacement(client, members[:3], members[0], []) == members[2]

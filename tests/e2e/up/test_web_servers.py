@@ -19,15 +19,15 @@ from uuid import uuid4
 
 import pytest
 
-from kvorum.commands.up.home import Home
-from tests.e2e.up.copies import SECRET, children_of, is_running, send
-from tests.harness.machines import ENVIRONMENT
-from tests.harness.need import allow
-from tests.harness.ports import free_port, free_ports
+from kvorum.commands.up.home import MemberDir
+from tests.e2e.up.copies import CLUSTER_SECRET, find_child_pids, is_running, send_signal
+from tests.harness.machines import BASE_ENV
+from tests.harness.need import skip_unless
+from tests.harness.ports import find_free_port_range, free_port
 from tests.harness.wait import wait_for
 
-SECONDS = 180
-COMMANDS = {
+TIMEOUT_SECONDS = 180
+SERVER_ARGUMENTS = {
     "gunicorn": "-k gevent --workers 2 --timeout 180 --no-control-socket --bind 127.0.0.1:{port}"
     " webapp:wsgi()",
     "uvicorn": "--workers 2 --timeout-worker-healthcheck 180 --no-access-log --port {port}"
@@ -35,25 +35,29 @@ COMMANDS = {
 }
 
 
-class Instance:
+class WebServerInstance:
     """One web server, with one data directory."""
 
-    def __init__(self, server: str, folder: Path) -> None:
-        self.address, self.port = f"127.0.0.1:{free_ports(3)}", free_port()
-        self.home = Home(str(folder / str(self.port)))
-        self.log = folder / f"{self.port}.log"
+    def __init__(self, server: str, directory: Path) -> None:
+        self.address, self.port = f"127.0.0.1:{find_free_port_range(3)}", free_port()
+        self.member_dir = MemberDir(str(directory / str(self.port)))
+        self.log = directory / f"{self.port}.log"
         self.process: subprocess.Popen[bytes] | None = None
-        arguments = COMMANDS[server].format(port=self.port).split()
+        arguments = SERVER_ARGUMENTS[server].format(port=self.port).split()
         self._command = [str(Path(sys.executable).with_name(server)), *arguments]
 
-    def start(self, copies: list[Instance]) -> None:
-        settings = {"copies": [one.address for one in copies], "members": len(copies)}
-        settings |= {"address": self.address, "secret": SECRET, "data_dir": self.home.folder}
+    def start(self, peers: list[WebServerInstance]) -> None:
+        settings = {"copies": [peer.address for peer in peers], "members": len(peers)}
+        settings |= {
+            "address": self.address,
+            "secret": CLUSTER_SECRET,
+            "data_dir": self.member_dir.path,
+        }
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
                 self._command,
                 cwd=Path(__file__).parent,
-                env=ENVIRONMENT | {"JOIN": json.dumps(settings)},
+                env=BASE_ENV | {"JOIN": json.dumps(settings)},
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
@@ -69,111 +73,124 @@ class Instance:
         return None
 
     def wait_ready(self) -> None:
-        wait_for(lambda: self.put("/ready"), "a response", timeout=SECONDS, every=0.2)
+        wait_for(lambda: self.put("/ready"), "a response", timeout=TIMEOUT_SECONDS, interval=0.2)
 
     def stop(self) -> None:
         assert self.process is not None
         self.process.terminate()
-        assert self.process.wait(SECONDS) in (0, -signal.SIGTERM), self.log.read_text()
+        assert self.process.wait(TIMEOUT_SECONDS) in (0, -signal.SIGTERM), self.log.read_text()
         self.process = None
 
-    def voters(self) -> int:
-        access = self.home.access()
+    def count_voters(self) -> int:
+        access = self.member_dir.load_access()
         assert access is not None
-        with access.client() as db:
-            return sum(not one.learner for one in db.with_options(timeout=60).cluster.members())
+        with access.create_client() as db:
+            return sum(
+                not member.learner for member in db.with_options(timeout=60).cluster.members()
+            )
 
-    def keys(self) -> set[str]:
-        access = self.home.access()
+    def fetch_keys(self) -> set[str]:
+        access = self.member_dir.load_access()
         assert access is not None
-        with access.client() as db:
+        with access.create_client() as db:
             return {entry.key for entry in db.with_options(timeout=60).range(prefix="/")}
 
 
 @pytest.fixture
-def instance(tmp_path: Path) -> Iterator[Callable[[str], Instance]]:
-    made: list[Instance] = []
-    yield lambda server: made.append(Instance(server, tmp_path)) or made[-1]
-    for one in made:
-        if one.process is not None:
+def instance_factory(tmp_path: Path) -> Iterator[Callable[[str], WebServerInstance]]:
+    instances: list[WebServerInstance] = []
+    yield lambda server: instances.append(WebServerInstance(server, tmp_path)) or instances[-1]
+    for instance in instances:
+        if instance.process is not None:
             with suppress(ProcessLookupError):
-                os.killpg(one.process.pid, signal.SIGKILL)  # the member then stops by itself
-            one.process.wait()
+                os.killpg(instance.process.pid, signal.SIGKILL)  # the member then stops by itself
+            instance.process.wait()
 
 
 @contextmanager
-def load(instances: list[Instance]) -> Iterator[dict[str, float]]:
+def generate_write_load(instances: list[WebServerInstance]) -> Iterator[dict[str, float]]:
     """Write through all instances. Yields when each write was acknowledged."""
     acknowledged: dict[str, float] = {}
-    stopping = threading.Event()
+    stop_event = threading.Event()
 
-    def write(one: Instance, name: str) -> None:
+    def write_until_stopped(instance: WebServerInstance, name: str) -> None:
         for number in count():
-            if one.put(f"/{name}/{number}"):
+            if instance.put(f"/{name}/{number}"):
                 acknowledged[f"/{name}/{number}"] = time.monotonic()
-            if stopping.wait(0.05):
+            if stop_event.wait(0.05):
                 return
 
-    threads = [threading.Thread(target=write, args=(one, uuid4().hex)) for one in instances]
+    threads = [
+        threading.Thread(target=write_until_stopped, args=(instance, uuid4().hex))
+        for instance in instances
+    ]
     for thread in threads:
         thread.start()
     try:
         yield acknowledged
     finally:
-        stopping.set()
+        stop_event.set()
         for thread in threads:
             thread.join()
 
 
-def test_gunicorn_upgrades_itself(instance: Callable[[str], Instance]) -> None:
+def test_member_survives_gunicorn_binary_upgrade(
+    instance_factory: Callable[[str], WebServerInstance],
+) -> None:
     """With SIGUSR2, two masters and four workers run at the same time."""
-    one = instance("gunicorn")
-    one.start([one])
-    one.wait_ready()
-    assert one.process is not None
-    master = one.process.pid
-    old = wait_for(lambda: len(found := children_of(master)) == 2 and found, "two workers")
-    with load([one]) as acknowledged:
-        send([master], signal.SIGUSR2)
-        wait_for(lambda: one.put("/new") not in (None, *old), "a new worker", timeout=SECONDS)
-        send([master], signal.SIGTERM)
-        wait_for(lambda: not any(map(is_running, old)), "the end of the old workers")
-        assert one.put("/afterwards")
-    assert set(acknowledged) <= one.keys()
-    assert "restarting" not in one.log.read_text()
-    assert "Traceback" not in one.log.read_text()
+    instance = instance_factory("gunicorn")
+    instance.start([instance])
+    instance.wait_ready()
+    assert instance.process is not None
+    master = instance.process.pid
+    old_workers = wait_for(
+        lambda: len(pids := find_child_pids(master)) == 2 and pids, "two workers"
+    )
+    with generate_write_load([instance]) as acknowledged:
+        send_signal([master], signal.SIGUSR2)
+        wait_for(
+            lambda: instance.put("/new") not in (None, *old_workers),
+            "a new worker",
+            timeout=TIMEOUT_SECONDS,
+        )
+        send_signal([master], signal.SIGTERM)
+        wait_for(lambda: not any(map(is_running, old_workers)), "the end of the old workers")
+        assert instance.put("/afterwards")
+    assert set(acknowledged) <= instance.fetch_keys()
+    assert "restarting" not in instance.log.read_text()
+    assert "Traceback" not in instance.log.read_text()
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("server", COMMANDS)
-def test_from_three_instances_to_five_and_back(
-    server: str, instance: Callable[[str], Instance], pytestconfig: pytest.Config
+@pytest.mark.parametrize("server", SERVER_ARGUMENTS)
+def test_deployment_scales_from_three_instances_to_five_and_back(
+    server: str, instance_factory: Callable[[str], WebServerInstance], pytestconfig: pytest.Config
 ) -> None:
-    allow(pytestconfig.getoption("long"), "requires --long")
+    skip_unless(pytestconfig.getoption("long"), "requires --long")
 
-    def deploy(instances: list[Instance], copies: list[Instance]) -> None:
-        for one in instances:
-            if one.process is not None:
-                one.stop()
-            one.start(copies)
-            one.wait_ready()
+    def deploy(instances: list[WebServerInstance], peers: list[WebServerInstance]) -> None:
+        for instance in instances:
+            if instance.process is not None:
+                instance.stop()
+            instance.start(peers)
+            instance.wait_ready()
 
-    five = [instance(server) for _ in range(5)]
+    five = [instance_factory(server) for _ in range(5)]
     three = five[:3]
-    for one in three:
-        one.start(three)
-    for one in three:
-        one.wait_ready()
-    with load(five) as acknowledged:
+    for instance in three:
+        instance.start(three)
+    for instance in three:
+        instance.wait_ready()
+    with generate_write_load(five) as acknowledged:
         deploy([*five[3:], *three], five)
-        assert five[0].voters() == 5
+        assert five[0].count_voters() == 5
         deploy(three, three)
-        for one in five[3:]:
-            one.stop()
-        assert five[0].voters() == 3
+        for instance in five[3:]:
+            instance.stop()
+        assert five[0].count_voters() == 3
         deploy(three[:1], three)
     gap = max(later - earlier for earlier, later in pairwise(sorted(acknowledged.values())))
-    lost = set(acknowledged) - five[0].keys()
+    lost = set(acknowledged) - five[0].fetch_keys()
     print(f"\n{server}: {len(acknowledged)} writes, {len(lost)} lost, longest pause {gap:.1f} s")
     assert not lost
-    assert not any("Traceback" in one.log.read_text() for one in five)
+    assert not any("Traceback" in instance.log.read_text() for instance in five)

@@ -1,5 +1,5 @@
-"""A web application that writes the key in its URL, as in docs/join.md: ``wsgi`` for gunicorn, and
-``asgi`` for uvicorn. The variable JOIN has the arguments of ``embed.join`` as JSON."""
+"""A web application that writes the key in its URL, as in docs/join.md: ``create_wsgi_app`` for gunicorn, and
+``create_asgi_app`` for uvicorn. The variable JOIN has the arguments of ``embed.join`` as JSON."""
 
 from __future__ import annotations
 
@@ -12,43 +12,43 @@ from typing import Any
 
 from kvorum import OutcomeUnknown, Unavailable, embed
 
-SETTINGS = json.loads(os.environ["JOIN"])
+JOIN_SETTINGS = json.loads(os.environ["JOIN"])
 
 
-def wsgi() -> Any:
+def create_wsgi_app() -> Any:
     stack = ExitStack()
     atexit.register(stack.close)
-    db = stack.enter_context(embed.join(**SETTINGS))
-    announcement = db.announce(f"workers/{os.getpid()}", "")  # this needs the background loop
-    stack.enter_context(announcement)
+    db = stack.enter_context(embed.join(**JOIN_SETTINGS))
+    registration = db.announce(f"workers/{os.getpid()}", "")  # this needs the background loop
+    stack.enter_context(registration)
 
-    def application(request: dict[str, Any], respond: Any) -> list[bytes]:
+    def application(environ: dict[str, Any], start_response: Any) -> list[bytes]:
         try:
-            db.put(request["PATH_INFO"], "")
+            db.put(environ["PATH_INFO"], "")
         except (OutcomeUnknown, Unavailable):
-            respond("503 Service Unavailable", [])
+            start_response("503 Service Unavailable", [])
         else:
-            respond("200 OK", [])
+            start_response("200 OK", [])
         return [b"%d" % os.getpid()]
 
     return application
 
 
-def asgi() -> Any:
+def create_asgi_app() -> Any:
     from starlette.applications import Starlette
     from starlette.responses import Response
     from starlette.routing import Route
 
     @asynccontextmanager
     async def lifespan(_: object) -> AsyncIterator[dict[str, Any]]:
-        async with embed.join_async(**SETTINGS) as db:
+        async with embed.join_async(**JOIN_SETTINGS) as db:
             yield {"db": db}
 
-    async def put(request: Any) -> Response:
+    async def handle_put(request: Any) -> Response:
         try:
             await request.state.db.put(request.url.path, "")
         except (OutcomeUnknown, Unavailable):
             return Response(status_code=503)
         return Response(str(os.getpid()))
 
-    return Starlette(routes=[Route("/{key:path}", put)], lifespan=lifespan)
+    return Starlette(routes=[Route("/{key:path}", handle_put)], lifespan=lifespan)

@@ -18,35 +18,37 @@ from importlib import import_module
 from itertools import count
 from typing import Any
 
-stopping, asked = threading.Event(), threading.Event()
+stop_requested, keys_requested = threading.Event(), threading.Event()
 
 
-def say(*words: object) -> None:
+def print_line(*words: object) -> None:
     os.write(1, f"{' '.join(map(str, words))}\n".encode())
 
 
-def work(
-    put: Callable[[str], object], keys: Callable[[], Iterable[str]], *passing: type[Exception]
+def write_until_stopped(
+    put: Callable[[str], object],
+    list_keys: Callable[[], Iterable[str]],
+    *transient_errors: type[Exception],
 ) -> None:
-    say("ready")
+    print_line("ready")
     for number in count():
         key = f"w/{os.getpid()}/{number}"
-        with suppress(*passing):
+        with suppress(*transient_errors):
             put(key)
-            say("ack", key, time.monotonic())
-            if asked.is_set():
-                say("keys", *keys())
-                asked.clear()
-        if stopping.wait(0.1):
+            print_line("ack", key, time.monotonic())
+            if keys_requested.is_set():
+                print_line("keys", *list_keys())
+                keys_requested.clear()
+        if stop_requested.wait(0.1):
             return
 
 
-def with_kvorum(settings: dict[str, Any]) -> None:
+def run_with_kvorum(settings: dict[str, Any]) -> None:
     from kvorum import OutcomeUnknown, Unavailable, embed
 
-    with embed.join(secret=sys.stdin.readline(), **settings) as joined:
-        db = joined.with_options(timeout=2)
-        work(
+    with embed.join(secret=sys.stdin.readline(), **settings) as client:
+        db = client.with_options(timeout=2)
+        write_until_stopped(
             lambda key: db.put(key, ""),
             lambda: [entry.key for entry in db.range(prefix="w/")],
             OutcomeUnknown,
@@ -54,24 +56,26 @@ def with_kvorum(settings: dict[str, Any]) -> None:
         )
 
 
-def with_pysyncobj(settings: dict[str, Any]) -> None:
+def run_with_pysyncobj(settings: dict[str, Any]) -> None:
     """Use its default timeouts, and a journal, without which it keeps nothing on disk."""
     library, batteries = import_module("pysyncobj"), import_module("pysyncobj.batteries")
-    folder, own = settings["data_dir"], settings["address"]
-    os.makedirs(folder, exist_ok=True)
+    directory, own_address = settings["data_dir"], settings["address"]
+    os.makedirs(directory, exist_ok=True)
 
-    def changed(_: int, state: int) -> None:
+    def on_state_changed(_: int, state: int) -> None:
         if state == 2:
-            say(own, "became leader at term", node.raftCurrentTerm)
+            print_line(own_address, "became leader at term", node.raftCurrentTerm)
 
     conf = library.SyncObjConf(
-        journalFile=f"{folder}/journal", fullDumpFile=f"{folder}/dump", onStateChanged=changed
+        journalFile=f"{directory}/journal",
+        fullDumpFile=f"{directory}/dump",
+        onStateChanged=on_state_changed,
     )
     data = batteries.ReplDict()
-    others = [address for address in settings["copies"] if address != own]
-    node = library.SyncObj(own, others, conf, consumers=[data])
+    peers = [address for address in settings["copies"] if address != own_address]
+    node = library.SyncObj(own_address, peers, conf, consumers=[data])
     node.waitReady()
-    work(
+    write_until_stopped(
         lambda key: data.set(key, "", sync=True, timeout=2),
         lambda: list(data.keys()),
         library.SyncObjException,
@@ -80,6 +84,8 @@ def with_pysyncobj(settings: dict[str, Any]) -> None:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, lambda *_: stopping.set())
-    signal.signal(signal.SIGUSR1, lambda *_: asked.set())
-    {"kvorum": with_kvorum, "pysyncobj": with_pysyncobj}[sys.argv[1]](json.loads(sys.argv[2]))
+    signal.signal(signal.SIGTERM, lambda *_: stop_requested.set())
+    signal.signal(signal.SIGUSR1, lambda *_: keys_requested.set())
+    {"kvorum": run_with_kvorum, "pysyncobj": run_with_pysyncobj}[sys.argv[1]](
+        json.loads(sys.argv[2])
+    )

@@ -20,67 +20,73 @@ from typing import Final, NamedTuple
 
 import pytest
 
-from kvorum import Client, Compacted, Denied, Error
+from kvorum import AccessDenied, Client, Compacted, Error
 from tests.harness.cluster import start_cluster
-from tests.harness.member import Member, MemberFactory
-from tests.harness.need import allow
+from tests.harness.member import MemberFactory, MemberProcess
+from tests.harness.need import skip_unless
 from tests.harness.wait import wait_for
 
-WRITERS: Final = 4
-CATCH_UP: Final = 2000
+WRITER_THREADS: Final = 4
+CATCH_UP_ENTRIES: Final = 2000
 """A member that misses more entries than this needs a snapshot."""
-FLAGS: Final = ("--snapshot-count=300", f"--snapshot-catchup-entries={CATCH_UP}", "--bcrypt-cost=4")
+SERVER_FLAGS: Final = (
+    "--snapshot-count=300",
+    f"--snapshot-catchup-entries={CATCH_UP_ENTRIES}",
+    "--bcrypt-cost=4",
+)
 PASSWORD: Final = "secret"
 
 
-def run(*command: str | Path) -> str:
-    done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
-    assert done.returncode == 0, f"{command}:\n{done.stdout}{done.stderr}"
-    return done.stdout
+def run_command(*command: str | Path) -> str:
+    result = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
+    assert result.returncode == 0, f"{command}:\n{result.stdout}{result.stderr}"
+    return result.stdout
 
 
-class Release(NamedTuple):
+class InstalledRelease(NamedTuple):
     """One version of Kvorum, in its own virtual environment."""
 
     version: str
-    packages: Path
+    package_dir: Path
     """The folder that replaces PyPI, with the wheels and their dependencies."""
-    environment: Path
+    venv: Path
 
     @property
-    def server(self) -> Path:
-        return self.environment / "bin" / "kvorum"
+    def server_binary(self) -> Path:
+        return self.venv / "bin" / "kvorum"
 
-    def pip(self, *arguments: str) -> None:
-        run(sys.executable, "-m", "pip", f"--python={self.environment}", *arguments)
+    def run_pip(self, *arguments: str) -> None:
+        run_command(sys.executable, "-m", "pip", f"--python={self.venv}", *arguments)
 
-    def install(self, release: Release, *options: str) -> None:
+    def install(self, release: InstalledRelease, *options: str) -> None:
         """Install a release into this environment, by its name as users do."""
-        source = ("--no-index", f"--find-links={release.packages}")
-        self.pip("install", *source, *options, f"kvorum[server,backup]=={release.version}")
+        source = ("--no-index", f"--find-links={release.package_dir}")
+        self.run_pip("install", *source, *options, f"kvorum[server,backup]=={release.version}")
 
-    def ctl(self, member: Member, *arguments: str | Path) -> str:
+    def run_ctl(self, member: MemberProcess, *arguments: str | Path) -> str:
         options = (f"--endpoints={member.endpoint}", f"--user=root:{PASSWORD}")
-        return run(self.environment / "bin" / "kvorumctl", *options, *arguments)
+        return run_command(self.venv / "bin" / "kvorumctl", *options, *arguments)
 
-    def files(self) -> dict[Path, bytes]:
+    def read_installed_files(self) -> dict[Path, bytes]:
         """Return Kvorum's installed files with their contents, without bytecode."""
-        [site] = self.environment.glob("lib/*/site-packages")
-        paths = [*site.glob("kvorum/**/*"), *site.glob("kvorum*.so")]
+        [site_packages] = self.venv.glob("lib/*/site-packages")
+        paths = [*site_packages.glob("kvorum/**/*"), *site_packages.glob("kvorum*.so")]
         files = (path for path in paths if path.is_file() and path.suffix != ".pyc")
-        return {path.relative_to(site): path.read_bytes() for path in files}
+        return {path.relative_to(site_packages): path.read_bytes() for path in files}
 
 
-def installed(wheels: Path, folder: Path) -> Release:
+def install_release(wheels: Path, directory: Path) -> InstalledRelease:
     [client] = wheels.glob("kvorum-*.whl")
-    release = Release(client.name.split("-")[1], folder / "packages", folder / "venv")
+    release = InstalledRelease(
+        client.name.split("-")[1], directory / "packages", directory / "venv"
+    )
     # Before 1.0 there was one distribution, so there may be no wheel for the server.
     server = wheels.glob("kvorum_server-*-any.whl")
-    download = (sys.executable, "-m", "pip", "download", f"--dest={release.packages}")
-    run(*download, f"{client}[backup]", *server)
+    download = (sys.executable, "-m", "pip", "download", f"--dest={release.package_dir}")
+    run_command(*download, f"{client}[backup]", *server)
     for compiled in wheels.glob("kvorum_server-*linux*.whl"):
-        shutil.copy(compiled, release.packages)
-    run(sys.executable, "-m", "venv", "--without-pip", release.environment)
+        shutil.copy(compiled, release.package_dir)
+    run_command(sys.executable, "-m", "venv", "--without-pip", release.venv)
     release.install(release)
     return release
 
@@ -88,30 +94,36 @@ def installed(wheels: Path, folder: Path) -> Release:
 @pytest.fixture(scope="module")
 def releases(
     pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory
-) -> tuple[Release, Release]:
+) -> tuple[InstalledRelease, InstalledRelease]:
     """The earlier release and the new one."""
-    folders = pytestconfig.getoption("upgrade_wheels")
-    allow(folders is not None, "the upgrade tests need wheels: make upgrade")
-    old, new = (installed(Path(one).resolve(), tmp_path_factory.mktemp("v")) for one in folders)
-    assert old.files() != new.files(), "both folders contain the same code"
+    wheel_dirs = pytestconfig.getoption("upgrade_wheels")
+    skip_unless(wheel_dirs is not None, "the upgrade tests need wheels: make upgrade")
+    old, new = (
+        install_release(Path(path).resolve(), tmp_path_factory.mktemp("v")) for path in wheel_dirs
+    )
+    assert old.read_installed_files() != new.read_installed_files(), (
+        "both folders contain the same code"
+    )
     return old, new
 
 
-class Load:
+class WriteLoadGenerator:
     """Writes new keys from several threads, without ``retry=``, and records every outcome."""
 
     def __init__(self, client: Client) -> None:
         self.acknowledged: dict[str, int] = {}
         """The revision of each key that was written."""
         self.failures: list[str] = []
-        self.slowest = 0.0
+        self.max_latency = 0.0
         self._client = client
         self._stop = threading.Event()
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        with ThreadPoolExecutor(WRITERS) as pool:
-            writers = [pool.submit(self._write, number) for number in range(WRITERS)]
+        with ThreadPoolExecutor(WRITER_THREADS) as pool:
+            writers = [
+                pool.submit(self._write_until_stopped, number) for number in range(WRITER_THREADS)
+            ]
             try:
                 yield
             finally:
@@ -119,27 +131,27 @@ class Load:
             for writer in writers:
                 writer.result()
 
-    def _write(self, writer: int) -> None:
+    def _write_until_stopped(self, writer: int) -> None:
         for number in itertools.takewhile(lambda _: not self._stop.is_set(), itertools.count()):
-            key, start = f"load/{writer}/{number}", time.monotonic()
+            key, started_at = f"load/{writer}/{number}", time.monotonic()
             try:
                 self.acknowledged[key] = self._client.put(key, key)
             except Error as error:
                 self.failures.append(f"{key}: {error!r}")
-            self.slowest = max(self.slowest, time.monotonic() - start)
+            self.max_latency = max(self.max_latency, time.monotonic() - started_at)
 
-    def wait(self, writes: int) -> None:
+    def wait_for_writes(self, writes: int) -> None:
         """Wait for this many more writes, and check that none has failed so far."""
         goal = len(self.acknowledged) + writes
         wait_for(lambda: len(self.acknowledged) >= goal or bool(self.failures), "more writes")
         assert self.failures == []
 
 
-def connect(*members: Member, user: str = "root") -> Client:
+def connect_client(*members: MemberProcess, user: str = "root") -> Client:
     return Client([member.endpoint for member in members], user=user, password=PASSWORD)
 
 
-def prepare(member: Member) -> None:
+def create_initial_state(member: MemberProcess) -> None:
     """Create what must survive besides the keys: users, a lease and a compaction."""
     with Client(member.endpoint) as db:
         db.put("compacted", "first")
@@ -153,124 +165,140 @@ def prepare(member: Member) -> None:
         db.auth.enable()
 
 
-def check_contents(member: Member, tools: Release, written: dict[str, int]) -> None:
-    """Check that one member has these keys and everything that `prepare` created."""
-    with connect(member) as db, connect(member, user="ada") as ada:
+def check_contents(
+    member: MemberProcess, release: InstalledRelease, written: dict[str, int]
+) -> None:
+    """Check that one member has these keys and everything that `create_initial_state` created."""
+    with connect_client(member) as db, connect_client(member, user="ada") as ada:
         stored = {entry.key: entry for entry in ada.range(prefix="load/")}
         assert {key: stored[key].mod_revision for key in written.keys() & stored.keys()} == written
         assert all(entry.raw == key.encode() for key, entry in stored.items())
-        with pytest.raises(Denied):
+        with pytest.raises(AccessDenied):
             ada.get("leased")
         with pytest.raises(Compacted):
             db.get("compacted", revision=2)
         leased = db.get("leased")
     assert leased is not None
-    lease = json.loads(tools.ctl(member, "lease", "timetolive", f"{leased.lease:x}", "-w", "json"))
+    lease = json.loads(
+        release.run_ctl(member, "lease", "timetolive", f"{leased.lease:x}", "-w", "json")
+    )
     assert 3000 < lease["ttl"] < 4000
 
 
-def check_hashes(cluster: list[Member], tools: Release, revision: int) -> None:
-    def hash_of(member: Member) -> int:
-        printed = tools.ctl(member, "endpoint", "hashkv", f"--rev={revision}", "-w", "json")
-        return int(json.loads(printed)[0]["HashKV"]["hash"])
+def check_hashes(cluster: list[MemberProcess], release: InstalledRelease, revision: int) -> None:
+    def fetch_kv_hash(member: MemberProcess) -> int:
+        output = release.run_ctl(member, "endpoint", "hashkv", f"--rev={revision}", "-w", "json")
+        return int(json.loads(output)[0]["HashKV"]["hash"])
 
-    hashes = {member.name: hash_of(member) for member in cluster}
+    hashes = {member.name: fetch_kv_hash(member) for member in cluster}
     assert len(set(hashes.values())) == 1, hashes
 
 
-def lead(db: Client, member: Member) -> None:
-    [id] = (one.id for one in db.cluster.members() if one.name == member.name)
-    db.cluster.move_leader(id)
+def transfer_leadership(db: Client, member: MemberProcess) -> None:
+    [member_id] = (peer.id for peer in db.cluster.members() if peer.name == member.name)
+    db.cluster.move_leader(member_id)
 
 
-def roll(cluster: list[Member], load: Load, source: Release, target: Release) -> None:
+def rolling_upgrade(
+    cluster: list[MemberProcess],
+    load: WriteLoadGenerator,
+    source: InstalledRelease,
+    target: InstalledRelease,
+) -> None:
     """Move the members from one release to another, one at a time.
 
     The first is a follower that stays down until the other release must send it a snapshot. The
     second is stopped while it leads. Each of them leads once it is back.
     """
     first, second, third = cluster
-    with connect(*cluster) as db:
-        lead(db, third)  # the others may have sent a snapshot, and then keep their log for a while
+    with connect_client(*cluster) as db:
+        transfer_leadership(
+            db, third
+        )  # the others may have sent a snapshot, and then keep their log for a while
         for member in cluster:
             if member is second:
-                lead(db, second)
+                transfer_leadership(db, second)
             member.stop()
             member.clear_log()
-            load.wait(CATCH_UP + 1000 if member is first else 10)
-            member.binary = target.server
+            load.wait_for_writes(CATCH_UP_ENTRIES + 1000 if member is first else 10)
+            member.binary = target.server_binary
             member.start()
-            load.wait(100)
+            load.wait_for_writes(100)
             check_contents(member, source, load.acknowledged.copy())
             assert member is not first or "applied snapshot" in member.log_text()
-            lead(db, member)
-            load.wait(100)
+            transfer_leadership(db, member)
+            load.wait_for_writes(100)
             revision = db.revision()
-            load.wait(50)
+            load.wait_for_writes(50)
             check_hashes(cluster, target, revision)
 
 
-def test_a_cluster_is_upgraded_and_downgraded_under_load(
-    releases: tuple[Release, Release], members: MemberFactory
+def test_cluster_is_upgraded_and_downgraded_under_load(
+    releases: tuple[InstalledRelease, InstalledRelease], members: MemberFactory
 ) -> None:
     old, new = releases
-    cluster = [members(old.server, name=name) for name in "abc"]
-    start_cluster(cluster, *FLAGS)
-    prepare(cluster[0])
-    lost = threading.Event()
+    cluster = [members(old.server_binary, name=name) for name in "abc"]
+    start_cluster(cluster, *SERVER_FLAGS)
+    create_initial_state(cluster[0])
+    lease_lost = threading.Event()
     with (
-        connect(*cluster, user="ada") as ada,
-        ada.lease(on_lost=lost.set) as lease,
+        connect_client(*cluster, user="ada") as ada,
+        ada.lease(on_lost=lease_lost.set) as lease,
         ada.watch(prefix="load/") as watch,
         ThreadPoolExecutor(1) as pool,
     ):
         changes = ((change.revision, change.key) for change in watch)
-        seen = pool.submit(list, itertools.takewhile(lambda one: one[1] != "load/end", changes))
-        load = Load(ada)
+        events_future = pool.submit(
+            list, itertools.takewhile(lambda event: event[1] != "load/end", changes)
+        )
+        load = WriteLoadGenerator(ada)
         try:
             with load.running():
-                roll(cluster, load, old, new)
-                roll(cluster, load, new, old)
+                rolling_upgrade(cluster, load, old, new)
+                rolling_upgrade(cluster, load, new, old)
             ada.put("load/end", "load/end", lease=lease)  # fails if the lease has expired
-            events = seen.result(60)
+            events = events_future.result(60)
         finally:
             watch.close()
-        assert not lost.is_set()
+        assert not lease_lost.is_set()
         assert load.failures == []
         assert events == sorted((revision, key) for key, revision in load.acknowledged.items())
     for member in cluster:
         check_contents(member, new, load.acknowledged)
     print(
         f"\n{old.version} to {new.version} and back: {len(load.acknowledged)} writes,"
-        f" {len(load.failures)} failed, the slowest took {load.slowest:.2f} s"
+        f" {len(load.failures)} failed, the slowest took {load.max_latency:.2f} s"
     )
 
 
 @pytest.mark.parametrize("direction", [1, -1], ids=["old to new", "new to old"])
 def test_each_release_restores_the_backups_of_the_other(
-    releases: tuple[Release, Release], members: MemberFactory, tmp_path: Path, direction: int
+    releases: tuple[InstalledRelease, InstalledRelease],
+    members: MemberFactory,
+    tmp_path: Path,
+    direction: int,
 ) -> None:
     source, target = releases[::direction]
     archive, snapshot = (tmp_path / "archive").as_uri(), tmp_path / "snapshot.db"
     (tmp_path / "archive").mkdir()
-    member = members(source.server, flags=[*FLAGS, f"--backup-to={archive}"]).start()
-    prepare(member)
-    source.ctl(member, "backup", "now")
+    member = members(source.server_binary, flags=[*SERVER_FLAGS, f"--backup-to={archive}"]).start()
+    create_initial_state(member)
+    source.run_ctl(member, "backup", "now")
     # These keys are not in the full backup, so restoring them needs the saved changes too.
-    with connect(member) as db:
+    with connect_client(member) as db:
         written = {key: db.put(key, key) for key in (f"load/{n}" for n in range(100))}
-    source.ctl(member, "snapshot", "save", snapshot)
-    export = (source.environment / "bin" / "kvorumutl", "export", archive, "load/99")
+    source.run_ctl(member, "snapshot", "save", snapshot)
+    export = (source.venv / "bin" / "kvorumutl", "export", archive, "load/99")
     wait_for(
         lambda: b"load/99" in subprocess.run(export, capture_output=True, check=False).stdout,
         "last write in the archive",
-        every=1.0,
+        interval=1.0,
     )
     member.stop()
     for command in (("snapshot", "restore", snapshot), ("restore", archive, "--yes")):
-        restored = members(target.server, flags=FLAGS)
-        run(
-            target.environment / "bin" / "kvorumutl",
+        restored = members(target.server_binary, flags=SERVER_FLAGS)
+        run_command(
+            target.venv / "bin" / "kvorumutl",
             *command,
             f"--data-dir={restored.data_dir}",
             f"--name={restored.name}",
@@ -282,16 +310,16 @@ def test_each_release_restores_the_backups_of_the_other(
 
 
 def test_pip_upgrades_and_downgrades_in_place(
-    releases: tuple[Release, Release], tmp_path: Path
+    releases: tuple[InstalledRelease, InstalledRelease], tmp_path: Path
 ) -> None:
     """Follow docs/support.md. Files can move between the two distributions, and pip must neither
     delete them nor leave the other release's files behind."""
     old, new = releases
-    here = old._replace(environment=tmp_path)
-    run(sys.executable, "-m", "venv", "--without-pip", here.environment)
-    here.install(old)
+    installation = old._replace(venv=tmp_path)
+    run_command(sys.executable, "-m", "venv", "--without-pip", installation.venv)
+    installation.install(old)
     for release in (new, old):
-        here.pip("uninstall", "--yes", "kvorum", "kvorum-server")
-        here.install(release)
-        assert here.files() == release.files()
-        assert release.version in run(here.server, "--version")
+        installation.run_pip("uninstall", "--yes", "kvorum", "kvorum-server")
+        installation.install(release)
+        assert installation.read_installed_files() == release.read_installed_files()
+        assert release.version in run_command(installation.server_binary, "--version")

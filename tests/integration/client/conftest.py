@@ -8,35 +8,35 @@ from uuid import uuid4
 import pytest
 
 from kvorum import Client
-from kvorum.client.methods import REVOKE
+from kvorum.client.methods import LEASE_REVOKE
 from kvorum.common.pb import etcdserverpb as pb
-from tests.harness.member import Member
+from tests.harness.member import MemberProcess
 from tests.harness.stores import (  # noqa: F401 - fixtures
+    shared_server_etcd35,
+    shared_server_etcd37,
+    shared_server_factory,
+    shared_server_kvorum,
     store,
-    store_factory,
-    store_of_etcd35,
-    store_of_etcd37,
-    store_of_ours,
 )
 
 
 @pytest.fixture
-def server(store: Member) -> Member:  # noqa: F811
+def server(store: MemberProcess) -> MemberProcess:  # noqa: F811
     return store
 
 
 @pytest.fixture
-def db(server: Member) -> Iterator[Client]:
+def db(server: MemberProcess) -> Iterator[Client]:
     """A client that has keys of its own."""
     with Client(server.endpoint) as client:
         yield client.namespace(f"{uuid4()}/")
 
 
 @pytest.fixture
-def revoke(db: Client) -> Callable[[int], None]:
+def revoke_lease(db: Client) -> Callable[[int], None]:
     """Ends a lease behind its holder's back."""
 
-    def end(lease: int) -> None:
-        db._transport.run(db._view.ask(REVOKE, pb.LeaseRevokeRequest(ID=lease)))
+    def send_revoke(lease_id: int) -> None:
+        db._transport.run(db._view.call(LEASE_REVOKE, pb.LeaseRevokeRequest(ID=lease_id)))
 
-    return end
+    return send_revoke

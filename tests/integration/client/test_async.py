@@ -10,30 +10,34 @@ from uuid import uuid4
 import pytest
 import uvloop
 
-from kvorum import AsyncClient, AsyncTransaction, Busy, Get, Lost, Put
-from tests.harness.loops import until
-from tests.harness.member import Member
-from tests.harness.portable import PORTABLE
+from kvorum import AsyncClient, AsyncTransaction, Get, LeaseLost, Put, WaitTimeout
+from tests.harness.loops import poll_until
+from tests.harness.member import MemberProcess
+from tests.harness.portable import PORTABLE_MODE
 
-Story = Callable[[AsyncClient], Awaitable[None]]
+Scenario = Callable[[AsyncClient], Awaitable[None]]
 
 
-@pytest.fixture(params=["asyncio"] if PORTABLE else ["asyncio", "uvloop"])
-def run(request: pytest.FixtureRequest, server: Member) -> Callable[[Story], None]:
+@pytest.fixture(params=["asyncio"] if PORTABLE_MODE else ["asyncio", "uvloop"])
+def run_scenario(
+    request: pytest.FixtureRequest, server: MemberProcess
+) -> Callable[[Scenario], None]:
     """Runs a story on either loop, with a client that has keys of its own."""
 
-    async def told(story: Story) -> None:
+    async def run_with_client(scenario: Scenario) -> None:
         async with AsyncClient(f"127.0.0.1:{server.client_port}") as db:
             async with asyncio.timeout(30):
-                await story(db.namespace(f"{uuid4()}/"))
-        left = asyncio.all_tasks() - {asyncio.current_task()}
-        assert not left
+                await scenario(db.namespace(f"{uuid4()}/"))
+        leaked_tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        assert not leaked_tasks
 
-    return lambda story: (uvloop.run if request.param == "uvloop" else asyncio.run)(told(story))
+    return lambda scenario: (uvloop.run if request.param == "uvloop" else asyncio.run)(
+        run_with_client(scenario)
+    )
 
 
-def test_the_first_look(run: Callable[[Story], None]) -> None:
-    async def story(db: AsyncClient) -> None:
+def test_basic_key_and_watch_operations_work(run_scenario: Callable[[Scenario], None]) -> None:
+    async def scenario(db: AsyncClient) -> None:
         async with db.watch(prefix="config/") as changes:
             await db.put("config/theme", "dark")
             change = await anext(changes)
@@ -47,88 +51,90 @@ def test_the_first_look(run: Callable[[Story], None]) -> None:
         assert await db.delete(start="", end=None) == 201
         assert (await db.get("font", default="serif")).text == "serif"
 
-    run(story)
+    run_scenario(scenario)
 
 
-def test_a_hundred_transactions_at_once_lose_nothing(run: Callable[[Story], None]) -> None:
-    async def add(tx: AsyncTransaction, key: str) -> None:
+def test_concurrent_transactions_lose_no_updates(run_scenario: Callable[[Scenario], None]) -> None:
+    async def increment(tx: AsyncTransaction, key: str) -> None:
         tx.put(key, str(int((await tx.get(key, default="0")).text) + 1))
 
-    async def story(db: AsyncClient) -> None:
-        await asyncio.gather(*(db.transact(add, f"k{n % 20}") for n in range(100)))
+    async def scenario(db: AsyncClient) -> None:
+        await asyncio.gather(*(db.transact(increment, f"k{n % 20}") for n in range(100)))
         assert {entry.text async for entry in db.range()} == {"5"}
 
-    run(story)
+    run_scenario(scenario)
 
 
-def test_the_body_of_a_lost_lock_is_cancelled(run: Callable[[Story], None]) -> None:
-    async def story(db: AsyncClient) -> None:
-        reached: list[str] = []
+def test_with_block_is_canceled_when_lock_is_lost(run_scenario: Callable[[Scenario], None]) -> None:
+    async def scenario(db: AsyncClient) -> None:
+        events: list[str] = []
 
-        async def work() -> None:
-            async with db.lock("l", on_lost=lambda: reached.append("told")) as lock:
+        async def lose_lock() -> None:
+            async with db.lock("l", on_lost=lambda: events.append("told")) as lock:
                 assert await db.commit(Put("a", ""), when=lock)
                 try:
                     await db.delete(lock.key)  # the loss may be known before the answer is here
                     await asyncio.sleep(20)
                 except asyncio.CancelledError:
-                    reached.append("cancelled")
+                    events.append("cancelled")
                     raise
 
-        with pytest.raises(Lost):
-            await work()
-        assert sorted(reached) == ["cancelled", "told"]
+        with pytest.raises(LeaseLost):
+            await lose_lock()
+        assert sorted(events) == ["cancelled", "told"]
         async with db.lead("l", value="x", timeout=1) as lead:
             assert lead.held
 
-    run(story)
+    run_scenario(scenario)
 
 
-def test_a_lock_is_an_object(run: Callable[[Story], None]) -> None:
-    async def story(db: AsyncClient) -> None:
+def test_lock_object_can_be_shared_by_tasks(run_scenario: Callable[[Scenario], None]) -> None:
+    async def scenario(db: AsyncClient) -> None:
         shared = db.lock("l")
-        inside: list[int] = []
+        holders: list[int] = []
 
-        async def work(number: int) -> None:
+        async def contend_for_lock(worker_id: int) -> None:
             lock = await shared.acquire()
             try:
-                inside.append(number)
+                holders.append(worker_id)
                 assert await db.commit(Put("a", ""), when=lock)
-                assert inside == [number]
+                assert holders == [worker_id]
                 with pytest.raises(RuntimeError, match="itself"):
                     await shared.acquire()
-                inside.remove(number)
+                holders.remove(worker_id)
             finally:
                 await shared.release()
 
-        await asyncio.gather(*map(work, range(5)))
+        await asyncio.gather(*map(contend_for_lock, range(5)))
         async with shared:
             with pytest.raises(RuntimeError, match="itself"):
                 await db.lock("l").acquire()
 
-    run(story)
+    run_scenario(scenario)
 
 
-def test_cancelling_works_around_and_inside_a_body(run: Callable[[Story], None]) -> None:
-    async def story(db: AsyncClient) -> None:
-        with pytest.raises(TimeoutError) as told:
+def test_cancellation_works_around_and_inside_lock_block(
+    run_scenario: Callable[[Scenario], None],
+) -> None:
+    async def scenario(db: AsyncClient) -> None:
+        with pytest.raises(TimeoutError) as exc_info:
             async with asyncio.timeout(0.05), db.lock("l"):
                 await asyncio.sleep(20)
-        assert not isinstance(told.value, Busy)
+        assert not isinstance(exc_info.value, WaitTimeout)
         async with db.lock("l", timeout=1):
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.01):
                     await asyncio.sleep(20)
-            with pytest.raises(Busy):
+            with pytest.raises(WaitTimeout):
                 async with db.lock("l", timeout=0.05):
                     pass
         with pytest.raises(ExceptionGroup):
-            await failing_beside(db)
+            await fail_task_while_locked(db)
 
-    run(story)
+    run_scenario(scenario)
 
 
-async def failing_beside(db: AsyncClient) -> None:
+async def fail_task_while_locked(db: AsyncClient) -> None:
     async def fail() -> None:
         raise KeyError("mine")
 
@@ -137,56 +143,58 @@ async def failing_beside(db: AsyncClient) -> None:
         await asyncio.sleep(20)
 
 
-def test_a_waiter_that_is_cancelled_leaves_the_queue(run: Callable[[Story], None]) -> None:
-    async def story(db: AsyncClient) -> None:
+def test_canceled_waiter_leaves_lock_queue(run_scenario: Callable[[Scenario], None]) -> None:
+    async def scenario(db: AsyncClient) -> None:
         async with db.lock("l"), db.watch(prefix="l/") as queue:
-            waiting = asyncio.create_task(taken(db))
+            waiter = asyncio.create_task(wait_for_held_lock(db))
             assert (await queue.wait(5)).entry is not None
-            waiting.cancel()
+            waiter.cancel()
             assert (await queue.wait(5)).entry is None
             with pytest.raises(asyncio.CancelledError):
-                await waiting
+                await waiter
 
-    run(story)
+    run_scenario(scenario)
 
 
-def test_cancelled_transactions_end_no_member(run: Callable[[Story], None]) -> None:
+def test_canceled_transactions_do_not_crash_server(
+    run_scenario: Callable[[Scenario], None],
+) -> None:
     """As those do that only read, of an etcd before 3.5.6, if it is told of the cancellation."""
 
-    async def story(db: AsyncClient) -> None:
+    async def scenario(db: AsyncClient) -> None:
         await db.put_many((str(number), "x" * 1000) for number in range(500))
         for _ in range(100):
-            looking = asyncio.create_task(db.commit(Get(prefix="")))
+            read_task = asyncio.create_task(db.commit(Get(prefix="")))
             await db.get("1")
-            looking.cancel()
+            read_task.cancel()
         await db.put("a", "")
 
-    run(story)
+    run_scenario(scenario)
 
 
-async def taken(db: AsyncClient) -> None:
+async def wait_for_held_lock(db: AsyncClient) -> None:
     async with db.lock("l"):
         raise AssertionError("it was not free")
 
 
-def test_closing_a_watch_ends_its_loop(run: Callable[[Story], None]) -> None:
-    async def story(db: AsyncClient) -> None:
+def test_closing_watch_ends_iteration(run_scenario: Callable[[Scenario], None]) -> None:
+    async def scenario(db: AsyncClient) -> None:
         changes = db.watch()
 
-        async def read() -> list[str]:
+        async def collect_keys() -> list[str]:
             return [change.key async for change in changes]
 
         async with changes:
-            reading = asyncio.create_task(read())
+            reader = asyncio.create_task(collect_keys())
             written = await db.put("a", "")
-            await until(lambda: changes.revision >= written)
-        assert await reading == ["a"]
+            await poll_until(lambda: changes.revision >= written)
+        assert await reader == ["a"]
 
-    run(story)
+    run_scenario(scenario)
 
 
-def test_a_mirror_and_an_announcement(run: Callable[[Story], None]) -> None:
-    async def story(db: AsyncClient) -> None:
+def test_mirror_tracks_announced_key(run_scenario: Callable[[Scenario], None]) -> None:
+    async def scenario(db: AsyncClient) -> None:
         async with db.mirror(prefix="service/") as services:
             async with db.announce("service/1", "here"):
                 await services.wait()
@@ -194,21 +202,21 @@ def test_a_mirror_and_an_announcement(run: Callable[[Story], None]) -> None:
             await services.wait()
             assert not services
 
-    run(story)
+    run_scenario(scenario)
 
 
-def test_a_client_belongs_to_one_loop(server: Member) -> None:
+def test_client_is_bound_to_one_event_loop(server: MemberProcess) -> None:
     db = AsyncClient(f"127.0.0.1:{server.client_port}")
 
     @asynccontextmanager
-    async def used() -> AsyncIterator[None]:
+    async def after_first_request() -> AsyncIterator[None]:
         await db.get("a")
         yield
 
-    async def use() -> None:
-        async with used():
+    async def use_client() -> None:
+        async with after_first_request():
             pass
 
-    asyncio.run(use())
+    asyncio.run(use_client())
     with pytest.raises(RuntimeError, match="belongs to the event loop"):
-        asyncio.run(use())
+        asyncio.run(use_client())

@@ -15,28 +15,28 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvorum import AsyncClient, Client, Lost, Unavailable
+from kvorum import AsyncClient, Client, LeaseLost, Unavailable
 from kvorum.testing import Factory
-from tests.harness.green import GEVENT
-from tests.harness.member import Member
-from tests.harness.portable import PORTABLE
+from tests.harness.green import GEVENT_ACTIVE
+from tests.harness.member import MemberProcess
+from tests.harness.portable import PORTABLE_MODE
 
 
-class Web(socketserver.BaseRequestHandler):
+class BadRequestHandler(socketserver.BaseRequestHandler):
     def handle(self) -> None:
         self.request.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
         self.request.recv(4096)
 
 
 @pytest.fixture
-def web() -> Iterator[str]:
-    with socketserver.TCPServer(("127.0.0.1", 0), Web) as server:
+def http_endpoint() -> Iterator[str]:
+    with socketserver.TCPServer(("127.0.0.1", 0), BadRequestHandler) as server:
         threading.Thread(target=server.serve_forever, args=[0.02]).start()
         yield f"127.0.0.1:{server.server_address[1]}"
         server.shutdown()
 
 
-def failures(db: Client) -> Iterator[str]:
+def iter_connection_errors(db: Client) -> Iterator[str]:
     """Locks use the async form's connections."""
     for call in (db.revision, db.lock("a").acquire):
         with pytest.raises(Unavailable) as caught:
@@ -44,29 +44,31 @@ def failures(db: Client) -> Iterator[str]:
         yield str(caught.value)
 
 
-def test_a_port_of_another_program(web: str) -> None:
-    with Client(web, timeout=1) as db:
-        for text in failures(db):
-            assert text.startswith(f"cannot connect to http://{web}: not an etcd server")
+def test_error_identifies_non_etcd_server(http_endpoint: str) -> None:
+    with Client(http_endpoint, timeout=1) as db:
+        for message in iter_connection_errors(db):
+            assert message.startswith(
+                f"cannot connect to http://{http_endpoint}: not an etcd server"
+            )
 
 
-def test_a_server_that_hangs(kvorum_factory: Factory) -> None:
+def test_error_identifies_unresponsive_server(kvorum_factory: Factory) -> None:
     with kvorum_factory.member() as member, Client(member.endpoint, timeout=30) as db:
         with db.lease():  # both forms are now connected
             db.revision()
         member.pause()
-        with Client(member.endpoint) as new:
-            for one in (db, new):
-                for text in failures(one.with_options(timeout=0.3)):
-                    assert text.endswith(f"{member.url}: no response in time")
+        with Client(member.endpoint) as fresh_client:
+            for client in (db, fresh_client):
+                for message in iter_connection_errors(client.with_options(timeout=0.3)):
+                    assert message.endswith(f"{member.url}: no response in time")
         member.resume()
 
 
-def test_ctrl_c_ends_a_call_to_a_server_that_hangs(kvorum_factory: Factory) -> None:
-    def press() -> None:
-        if PORTABLE:  # as on Windows, this does not end a system call
+def test_ctrl_c_interrupts_call_to_unresponsive_server(kvorum_factory: Factory) -> None:
+    def send_ctrl_c() -> None:
+        if PORTABLE_MODE:  # as on Windows, this does not end a system call
             _thread.interrupt_main()
-        elif GEVENT:  # from outside, or it would only interrupt this greenlet
+        elif GEVENT_ACTIVE:  # from outside, or it would only interrupt this greenlet
             subprocess.run(["sh", "-c", f"sleep 0.1; kill -INT {os.getpid()}"], check=True)
         else:
             signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
@@ -74,44 +76,46 @@ def test_ctrl_c_ends_a_call_to_a_server_that_hangs(kvorum_factory: Factory) -> N
     with kvorum_factory.member() as member, Client(member.endpoint, timeout=60) as db:
         db.put("a", "")
         member.pause()
-        began = time.monotonic()
-        threading.Timer(0.3, press).start()
+        started_at = time.monotonic()
+        threading.Timer(0.3, send_ctrl_c).start()
         with pytest.raises(KeyboardInterrupt):
             db.put("a", "")
-        assert time.monotonic() - began < 20
+        assert time.monotonic() - started_at < 20
 
 
-def test_an_address_that_does_not_respond_leaves_time_for_the_next(
-    store_of_ours: Member, monkeypatch: pytest.MonkeyPatch
+def test_unresponsive_address_leaves_time_for_next_address(
+    shared_server_kvorum: MemberProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As on Windows with ``localhost``, if the server does not listen on IPv6."""
     # Linux ignores further attempts to connect while a listener's queue is full.
-    with socket.create_server(("127.0.0.1", 0), backlog=0) as full:
-        addresses = [full.getsockname(), ("127.0.0.1", store_of_ours.client_port)]
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as listener:
+        addresses = [listener.getsockname(), ("127.0.0.1", shared_server_kvorum.client_port)]
         with socket.create_connection(addresses[0]), Client("both:1", timeout=10) as db:
-            found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", one) for one in addresses]
-            monkeypatch.setattr(socket, "getaddrinfo", lambda *_: found)
+            addrinfo = [
+                (socket.AF_INET, socket.SOCK_STREAM, 0, "", address) for address in addresses
+            ]
+            monkeypatch.setattr(socket, "getaddrinfo", lambda *_: addrinfo)
             assert db.revision()
 
 
-def test_a_lock_that_does_not_wait_tries_each_server_once(kvorum_factory: Factory) -> None:
+def test_nonblocking_lock_tries_each_server_once(kvorum_factory: Factory) -> None:
     with Client("127.0.0.1:1", timeout=60) as db:
-        began = time.monotonic()
+        started_at = time.monotonic()
         with pytest.raises(Unavailable, match=r"cannot connect to http://127\.0\.0\.1:1: "):
             db.lock("a", timeout=0).acquire()
-        assert time.monotonic() - began < 1.9  # less than one connection may take
+        assert time.monotonic() - started_at < 1.9  # less than one connection may take
     with kvorum_factory.member() as member, Client("127.0.0.1:1", member.endpoint) as db:
         assert db.lock("a", timeout=0).acquire().held
 
 
-def test_a_holder_that_was_frozen_until_the_end_gets_lost(
+def test_lock_that_expired_during_suspend_raises_on_exit(
     kvorum_factory: Factory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after the machine was suspended: the time is up, but no timer has noticed it."""
 
-    async def hold(endpoint: str) -> None:
+    async def hold_lock_past_expiry(endpoint: str) -> None:
         async with AsyncClient(endpoint) as db, db.lock("a", ttl=60):
-            monkeypatch.setattr("kvorum.client.aio.holding.now", lambda: float("inf"))
+            monkeypatch.setattr("kvorum.client.aio.holding.boottime", lambda: float("inf"))
 
-    with kvorum_factory.member() as member, pytest.raises(Lost):
-        asyncio.run(hold(member.endpoint))
+    with kvorum_factory.member() as member, pytest.raises(LeaseLost):
+        asyncio.run(hold_lock_past_expiry(member.endpoint))

@@ -8,35 +8,37 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.certificates import Authority
-from tests.harness.green import PATCH
-from tests.harness.member import Member, MemberFactory
+from tests.harness.certificates import CertificateAuthority
+from tests.harness.green import GEVENT_PATCH_LINE
+from tests.harness.member import MemberFactory, MemberProcess
 from tests.harness.ports import free_port
 
 
 @pytest.fixture(scope="module")
-def url(
+def cluster_url(
     module_members: MemberFactory, kvorum: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> str:
     """A server that refuses connections, followed by one with TLS."""
-    authority, port = Authority(tmp_path_factory.mktemp("tls")), free_port()
-    pair = authority.issue("server")
-    member: Member = module_members(kvorum).also_at(f"https://127.0.0.1:{port}", pair, authority.ca)
+    ca, port = CertificateAuthority(tmp_path_factory.mktemp("tls")), free_port()
+    pair = ca.issue("server")
+    member: MemberProcess = module_members(kvorum).add_tls_listener(
+        f"https://127.0.0.1:{port}", pair, ca.ca_file
+    )
     member.start()
-    files = f"cacert={authority.ca}&cert={pair.cert}&key={pair.key}"
-    return f"etcds://127.0.0.1:{free_port()},127.0.0.1:{port}/?{files}"
+    query = f"cacert={ca.ca_file}&cert={pair.cert}&key={pair.key}"
+    return f"etcds://127.0.0.1:{free_port()},127.0.0.1:{port}/?{query}"
 
 
-def run(program: str, url: str, *, first: str = PATCH) -> None:
-    start = f"{first}import asyncio, os, sys, time\nfrom kvorum import Client\nURL = {url!r}\n"
-    command = [sys.executable, "-W", "ignore", "-c", start + program]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
-    assert (done.returncode, done.stderr) == (0, "")
+def run_script(script: str, url: str, *, preamble: str = GEVENT_PATCH_LINE) -> None:
+    header = f"{preamble}import asyncio, os, sys, time\nfrom kvorum import Client\nURL = {url!r}\n"
+    command = [sys.executable, "-W", "ignore", "-c", header + script]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert (result.returncode, result.stderr) == (0, "")
 
 
-def test_clients_hide_their_event_loops(url: str) -> None:
+def test_clients_hide_their_event_loops(cluster_url: str) -> None:
     """Django refuses to query its database while a loop is running."""
-    program = """
+    script = """
 def on_change(_):
     time.sleep(0.01)
     seen.append(asyncio.get_running_loop())
@@ -50,11 +52,11 @@ with Client(URL) as one, Client(URL) as other, one.lock("a") as lock:
             time.sleep(0.001)
     assert lock.held and seen[0] is not seen[1]
 """
-    run(program, url)
+    run_script(script, cluster_url)
 
 
-def test_a_forked_child_does_not_continue_the_background_work(url: str) -> None:
-    program = """
+def test_forked_child_does_not_continue_background_work(cluster_url: str) -> None:
+    script = """
 seen = []
 with Client(URL) as db, db.mirror(prefix="fork", on_change=seen.append) as mirror:
     if not (child := os.fork()):
@@ -65,11 +67,11 @@ with Client(URL) as db, db.mirror(prefix="fork", on_change=seen.append) as mirro
         time.sleep(0.01)
     assert os.waitpid(child, 0)[1] == 0
 """
-    run(program, url)
+    run_script(script, cluster_url)
 
 
-def test_a_signal_that_hits_the_clients_greenlet_ends_the_program(url: str) -> None:
-    program = """
+def test_signal_in_client_greenlet_exits_process(cluster_url: str) -> None:
+    script = """
 import signal
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
 with Client(URL) as db, db.lease():
@@ -77,18 +79,18 @@ with Client(URL) as db, db.lease():
     time.sleep(60)
 sys.exit("the signal was lost")
 """
-    run(program, url)
+    run_script(script, cluster_url)
 
 
-def test_patches_that_come_after_the_client(url: str) -> None:
+def test_monkey_patching_works_after_client_is_created(cluster_url: str) -> None:
     """gunicorn applies them in each worker, after the application may have been loaded."""
-    program = f"""
+    script = f"""
 db = Client(URL)
 db.put("early", "")
 if child := os.fork():
     sys.exit(os.waitpid(child, 0)[1])
-{PATCH}
+{GEVENT_PATCH_LINE}
 with db, db.lock("late"):
     db.put("late", "")
 """
-    run(program, url, first="")
+    run_script(script, cluster_url, preamble="")

@@ -9,16 +9,16 @@ from collections.abc import Callable
 
 import pytest
 
-from kvorum import Client, Compacted, Entry, Lost, OutcomeUnknown, Put, Refused
-from kvorum.client.blocking.line import Line
-from kvorum.client.session import Send
+from kvorum import Client, Compacted, Entry, InvalidRequest, LeaseLost, OutcomeUnknown, Put
+from kvorum.client.blocking.line import Connection
+from kvorum.client.session import SendStep
 from kvorum.common.errors import Code
 from kvorum.common.h2.core.status import RpcError
-from tests.harness.member import Member
+from tests.harness.member import MemberProcess
 from tests.harness.portable import posix_only
 
 
-def test_an_entry_has_what_etcd_knows_of_a_key(db: Client) -> None:
+def test_entry_has_value_and_metadata(db: Client) -> None:
     assert db.get("a") is None
     first = db.put("a", '{"x": 1}')
     second = db.put("a", json.dumps({"x": 2}))
@@ -33,14 +33,14 @@ def test_an_entry_has_what_etcd_knows_of_a_key(db: Client) -> None:
     assert pickle.loads(pickle.dumps(entry)) == entry
 
 
-def test_a_default_makes_an_entry_that_was_never_written(db: Client) -> None:
+def test_default_gives_placeholder_entry_for_missing_key(db: Client) -> None:
     entry = db.get("none", default="7")
     assert (entry.key, entry.text, entry.version, entry.mod_revision) == ("none", "7", 0, 0)
     db.put("none", "8")
     assert db.get("none", default="7").text == "8"
 
 
-def test_keys_that_are_no_text_come_back_as_they_went(db: Client) -> None:
+def test_binary_keys_round_trip(db: Client) -> None:
     raw = b"\xff\x00caf\xc3\xa9\x80"
     db.put(raw, b"\xff")
     (entry,) = db.range()
@@ -49,7 +49,7 @@ def test_keys_that_are_no_text_come_back_as_they_went(db: Client) -> None:
     assert db.delete(entry.key) == 1
 
 
-def test_ranges_come_in_the_order_of_the_keys_and_of_one_revision(db: Client) -> None:
+def test_range_is_sorted_and_reads_one_revision(db: Client) -> None:
     names = [f"k{n:04}" for n in range(300)]
     assert db.put_many((name, name) for name in names) == 300
     entries = db.range(prefix="k")
@@ -65,7 +65,7 @@ def test_ranges_come_in_the_order_of_the_keys_and_of_one_revision(db: Client) ->
     assert db.count(start="k0000", end="k0010") == 10
 
 
-def test_reverse_ranges_go_on_over_many_pages(db: Client) -> None:
+def test_reverse_range_spans_multiple_pages(db: Client) -> None:
     names = [f"{n:05}" for n in range(3000)]
     db.put_many((name, "") for name in names)
     assert [entry.key for entry in db.range(reverse=True)] == names[::-1]
@@ -83,13 +83,13 @@ def test_put_many_takes_a_dictionary(db: Client) -> None:
     assert {entry.key: entry.text for entry in db.range()} == pairs
 
 
-def test_put_many_sends_values_of_a_megabyte(db: Client) -> None:
+def test_put_many_handles_megabyte_values(db: Client) -> None:
     value = b"x" * 1_000_000
     assert db.put_many((str(n), value) for n in range(4)) == 4
     assert sum(len(entry.value) for entry in db.range()) == 4_000_000
 
 
-def test_deleting_says_how_many_went(db: Client) -> None:
+def test_delete_returns_number_of_deleted_keys(db: Client) -> None:
     db.put_many((key, "") for key in "abcde")
     assert db.delete("a") == 1
     assert db.delete("a") == 0
@@ -97,7 +97,7 @@ def test_deleting_says_how_many_went(db: Client) -> None:
     assert db.delete(start="", end=None) == 2
 
 
-def test_what_could_mean_two_things_does_not_pass(db: Client) -> None:
+def test_ambiguous_arguments_are_rejected(db: Client) -> None:
     with pytest.raises(ValueError, match="every key"):
         db.delete(prefix="")
     with pytest.raises(TypeError):
@@ -116,15 +116,15 @@ def test_what_could_mean_two_things_does_not_pass(db: Client) -> None:
         db.count(start="", end="")
 
 
-def test_a_timeout_of_months_is_no_short_one(server: Member) -> None:
+def test_very_long_timeout_does_not_overflow(server: MemberProcess) -> None:
     """The system counts milliseconds in 32 bits, and begins anew after them."""
     with Client(server.endpoint, timeout=2**32 / 1000 + 1) as db:
         db.revision()
-        [[line]] = db._transport._idle.values()
-        assert (line._socket.gettimeout() or 0) * 1000 < 2**31
+        [[connection]] = db._transport._idle.values()
+        assert (connection._socket.gettimeout() or 0) * 1000 < 2**31
 
 
-def test_a_namespace_sees_its_own_keys_alone(db: Client) -> None:
+def test_namespace_sees_only_its_own_keys(db: Client) -> None:
     inner = db.namespace("in/")
     db.put("in", "outside")
     db.put("in0", "outside")  # comes right after all that begin with in/
@@ -136,13 +136,13 @@ def test_a_namespace_sees_its_own_keys_alone(db: Client) -> None:
     assert db.count() == 2
 
 
-def test_the_client_outlives_a_with_of_its_namespace(db: Client) -> None:
+def test_closing_namespace_leaves_client_open(db: Client) -> None:
     with db.namespace("in/") as inner:
         inner.put("a", "1")
     assert db.get("in/a", default="").text == "1"
 
 
-def test_keys_with_a_ttl_share_a_lease_that_lives_long_enough(db: Client) -> None:
+def test_keys_with_same_ttl_share_lease(db: Client) -> None:
     for name in "abc":
         db.put(name, "", ttl=60)
     db.put("d", "", ttl=61)
@@ -152,66 +152,62 @@ def test_keys_with_a_ttl_share_a_lease_that_lives_long_enough(db: Client) -> Non
 
 
 @posix_only("clock_gettime")
-def test_a_shared_lease_grows_old_while_this_machine_sleeps(
-    db: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_shared_lease_ages_during_suspend(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     db.put("a", "", ttl=60)
     clock = time.clock_gettime
-    monkeypatch.setattr(time, "clock_gettime", lambda which: clock(which) + 60)
+    monkeypatch.setattr(time, "clock_gettime", lambda clock_id: clock(clock_id) + 60)
     db.put("b", "", ttl=60)
     assert len({entry.lease for entry in db.range()}) == 2
 
 
-def test_a_shared_lease_that_somebody_has_revoked_is_replaced(
-    db: Client, revoke: Callable[[int], None]
-) -> None:
+def test_revoked_shared_lease_is_replaced(db: Client, revoke_lease: Callable[[int], None]) -> None:
     db.put("a", "", ttl=60)
     entry = db.get("a", default="")
     with db.lease(ttl=60) as other:
         db.put("b", "", lease=other)
         db.put("c", "", lease=other.id)
     assert db.count() == 1  # b and c went with their lease
-    with pytest.raises(Lost):
+    with pytest.raises(LeaseLost):
         db.put("b", "", lease=other)
-    with pytest.raises(Lost):
+    with pytest.raises(LeaseLost):
         db.put("c", "", lease=other.id)
-    revoke(entry.lease)
+    revoke_lease(entry.lease)
     db.put("a", "again", ttl=60)
     assert db.get("a", default="").text == "again"
 
 
-def test_a_compacted_revision_says_where_history_begins(db: Client) -> None:
+def test_compacted_error_reports_oldest_revision(db: Client) -> None:
     first = db.put("a", "1")
     last = db.put("a", "2")
     db.cluster.compact(last)
-    with pytest.raises(Compacted) as told:
+    with pytest.raises(Compacted) as exc_info:
         db.get("a", revision=first)
-    assert told.value.revision == last
-    with pytest.raises(Compacted) as told:
+    assert exc_info.value.revision == last
+    with pytest.raises(Compacted) as exc_info:
         list(db.range(revision=first))
-    assert told.value.revision == last
+    assert exc_info.value.revision == last
 
 
-def test_refusals_have_etcds_code_and_text(db: Client) -> None:
-    with pytest.raises(Refused) as told:
+def test_rejected_request_has_etcd_code_and_message(db: Client) -> None:
+    with pytest.raises(InvalidRequest) as exc_info:
         db.get("a", revision=1 << 40)
-    assert told.value.code == "OUT_OF_RANGE"
-    assert told.value.message == "etcdserver: mvcc: required revision is a future revision"
-    with pytest.raises(Refused) as told:
+    assert exc_info.value.code == "OUT_OF_RANGE"
+    assert exc_info.value.message == "etcdserver: mvcc: required revision is a future revision"
+    with pytest.raises(InvalidRequest) as exc_info:
         db.put("a", b"x" * 2_000_000)
-    assert "too large" in told.value.message or "larger than max" in told.value.message
+    assert "too large" in exc_info.value.message or "larger than max" in exc_info.value.message
 
 
-def test_serializable_reads_have_their_own_view(db: Client) -> None:
+def test_with_options_enables_serializable_reads(db: Client) -> None:
     db.put("a", "1")
-    quick = db.with_options(serializable=True, timeout=1)
-    assert quick.get("a") == db.get("a")
-    assert quick.count() == 1
+    serializable = db.with_options(serializable=True, timeout=1)
+    assert serializable.get("a") == db.get("a")
+    assert serializable.count() == 1
     with pytest.raises(ValueError, match="above 0"):
         db.with_options(timeout=0)
 
 
-WRITES: dict[str, Callable[[Client, bool], object]] = {
+WRITE_CALLS: dict[str, Callable[[Client, bool], object]] = {
     "put": lambda db, retry: db.put("k", "x", retry=retry),
     "commit": lambda db, retry: db.commit(Put("k", "x"), retry=retry),
     "delete": lambda db, retry: db.delete("k", retry=retry),
@@ -220,30 +216,30 @@ WRITES: dict[str, Callable[[Client, bool], object]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("code", [Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED])
-@pytest.mark.parametrize("write", WRITES)
-def test_a_write_is_sent_again_if_that_is_harmless(
+@pytest.mark.parametrize("write", WRITE_CALLS)
+def test_write_with_unknown_outcome_is_resent_only_with_retry(
     db: Client, monkeypatch: pytest.MonkeyPatch, write: str, code: Code
 ) -> None:
     """Without a leader, servers answer writes with DEADLINE_EXCEEDED, and may still do them."""
-    lost: list[str] = []
-    losing = 1
-    carry_out = Line.call
+    dropped: list[str] = []
+    max_dropped = 1
+    original_call = Connection.call
 
-    def lose(line: Line, send: Send) -> bytes:
-        answer = carry_out(line, send)
-        if len(lost) < losing:
-            lost.append(send.path)
+    def drop_response(connection: Connection, send: SendStep) -> bytes:
+        response = original_call(connection, send)
+        if len(dropped) < max_dropped:
+            dropped.append(send.path)
             raise RpcError(code, "the answer is lost")
-        return answer
+        return response
 
     db.put("k", "")
-    monkeypatch.setattr(Line, "call", lose)
+    monkeypatch.setattr(Connection, "call", drop_response)
     with pytest.raises(OutcomeUnknown):
-        WRITES[write](db, False)
-    lost.clear()
-    WRITES[write](db, True)
-    assert len(lost) == 1
-    losing = 1000
+        WRITE_CALLS[write](db, False)
+    dropped.clear()
+    WRITE_CALLS[write](db, True)
+    assert len(dropped) == 1
+    max_dropped = 1000
     with pytest.raises(OutcomeUnknown):
-        WRITES[write](db.with_options(timeout=1), True)
-    assert len(lost) > 1
+        WRITE_CALLS[write](db.with_options(timeout=1), True)
+    assert len(dropped) > 1

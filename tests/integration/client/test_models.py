@@ -9,87 +9,87 @@ import msgspec
 import pydantic
 import pytest
 
-from kvorum import AsyncClient, Client, Key, Put, Transaction, Unfit
-from tests.harness.loops import story
-from tests.harness.member import Member
+from kvorum import AsyncClient, Client, InvalidValue, Key, Put, Transaction
+from tests.harness.loops import async_test
+from tests.harness.member import MemberProcess
 
 
 @dataclass
-class Plain:
+class DataclassUser:
     name: str
     age: int = 0
 
 
-class Struct(msgspec.Struct):
+class MsgspecUser(msgspec.Struct):
     name: str
     age: int = 0
 
 
-class Model(pydantic.BaseModel):
+class PydanticUser(pydantic.BaseModel):
     name: str
     age: int = 0
 
 
-@pytest.mark.parametrize("kind", [Plain, Struct, Model])
-def test_models_go_there_and_back(db: Client, kind: Any) -> None:
-    users = db.typed(kind)
-    ada, bob = kind(name="Ada", age=36), kind(name="Bob")
-    with users.watch() as changes, users.mirror() as known:
+@pytest.mark.parametrize("model_type", [DataclassUser, MsgspecUser, PydanticUser])
+def test_models_round_trip(db: Client, model_type: Any) -> None:
+    users = db.typed(model_type)
+    ada, bob = model_type(name="Ada", age=36), model_type(name="Bob")
+    with users.watch() as changes, users.mirror() as mirror:
         users.put("ada", ada)
         change = changes.wait(5)
         assert change.entry is not None
         assert change.entry.value == ada
         assert users.get("ada", default=bob).value == ada
         assert users.get("bob", default=bob).value == bob
-        made = users.commit(Put("bob", bob), when=Key("bob").missing)
-        known.wait(made.revision)
-        assert [entry.value for entry in known.values()] == [ada, bob]
+        result = users.commit(Put("bob", bob), when=Key("bob").missing)
+        mirror.wait(result.revision)
+        assert [entry.value for entry in mirror.values()] == [ada, bob]
     assert [entry.value for entry in users.range()] == [ada, bob]
     assert users.commit(when=Key("bob").missing, otherwise=()).found == {}
-    with users.announce("eve", ada) as me:
-        me.update(bob)
+    with users.announce("eve", ada) as registration:
+        registration.update(bob)
         assert users.get("eve", default=ada).value == bob
     assert db.get("ada", default="").json() == {"name": "Ada", "age": 36}
 
 
-def rename(tx: Transaction[Plain], key: str, name: str) -> str:
-    found = tx.get(key, default=Plain("nobody")).value
-    tx.put(key, Plain(name, found.age + 1))
-    tx.put(f"{key}/before", found)
-    return tx.get(key, default=found).value.name
+def rename_user(tx: Transaction[DataclassUser], key: str, name: str) -> str:
+    user = tx.get(key, default=DataclassUser("nobody")).value
+    tx.put(key, DataclassUser(name, user.age + 1))
+    tx.put(f"{key}/before", user)
+    return tx.get(key, default=user).value.name
 
 
-def test_transactions_have_them(db: Client) -> None:
-    users = db.typed(Plain)
-    assert users.transact(rename, "ada", "Ada") == "Ada"
-    assert users.transact(rename, "ada", "Augusta") == "Augusta"
-    assert users.get("ada/before", default=Plain("")).value == Plain("Ada", 1)
+def test_transactions_support_models(db: Client) -> None:
+    users = db.typed(DataclassUser)
+    assert users.transact(rename_user, "ada", "Ada") == "Ada"
+    assert users.transact(rename_user, "ada", "Augusta") == "Augusta"
+    assert users.get("ada/before", default=DataclassUser("")).value == DataclassUser("Ada", 1)
 
 
-def test_what_does_not_fit_ends_nothing(db: Client) -> None:
-    users = db.typed(Plain)
-    with users.watch() as changes, users.mirror() as known:
+def test_invalid_value_does_not_end_watch_or_mirror(db: Client) -> None:
+    users = db.typed(DataclassUser)
+    with users.watch() as changes, users.mirror() as mirror:
         db.put("bob", '{"name": 5}')
-        users.put("ada", Plain("Ada"))
-        wrong, right = changes.wait(5).entry, changes.wait(5).entry
-        assert wrong is not None
-        assert right is not None
-        with pytest.raises(Unfit, match="'bob'"):
-            print(wrong.value)
-        assert wrong.text == '{"name": 5}'
-        assert right.value == Plain("Ada")
-        known.wait()
-        with pytest.raises(Unfit, match="'bob'"):
-            print(known["bob"].value)
-        assert known["ada"].value == Plain("Ada")
+        users.put("ada", DataclassUser("Ada"))
+        invalid, valid = changes.wait(5).entry, changes.wait(5).entry
+        assert invalid is not None
+        assert valid is not None
+        with pytest.raises(InvalidValue, match="'bob'"):
+            print(invalid.value)
+        assert invalid.text == '{"name": 5}'
+        assert valid.value == DataclassUser("Ada")
+        mirror.wait()
+        with pytest.raises(InvalidValue, match="'bob'"):
+            print(mirror["bob"].value)
+        assert mirror["ada"].value == DataclassUser("Ada")
 
 
-def test_only_models_are_written(db: Client) -> None:
-    users = db.typed(Plain)
+def test_put_accepts_only_declared_type(db: Client) -> None:
+    users = db.typed(DataclassUser)
     with pytest.raises(TypeError, match="Plain"):
         users.put("ada", "text")
     with pytest.raises(TypeError, match="text or bytes"):
-        db.put("ada", Plain("Ada"))  # type: ignore[arg-type]
+        db.put("ada", DataclassUser("Ada"))  # type: ignore[arg-type]
     counts = db.typed(dict[str, int])
     counts.put("a", {"b": 1})
     assert counts.get("a", default={}).value == {"b": 1}
@@ -98,17 +98,17 @@ def test_only_models_are_written(db: Client) -> None:
     assert texts.get("a", default="").value == "b"
 
 
-def test_who_leads_is_no_model(db: Client) -> None:
-    users = db.typed(Plain)
+def test_leader_value_is_not_decoded_as_model(db: Client) -> None:
+    users = db.typed(DataclassUser)
     with users.lead("l", value="here"), users.leaders("l") as leaders:
         leader = leaders.wait(5)
         assert leader is not None
         assert leader.value == b"here"
 
 
-@story
-async def test_the_async_form(server: Member) -> None:
+@async_test
+async def test_async_client_supports_models(server: MemberProcess) -> None:
     async with AsyncClient(server.endpoint) as db:
-        users = db.namespace("async/").typed(Plain)
-        await users.put("ada", Plain("Ada"))
-        assert [entry.value async for entry in users.range()] == [Plain("Ada")]
+        users = db.namespace("async/").typed(DataclassUser)
+        await users.put("ada", DataclassUser("Ada"))
+        assert [entry.value async for entry in users.range()] == [DataclassUser("Ada")]

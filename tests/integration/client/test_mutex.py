@@ -10,52 +10,52 @@ from time import monotonic
 
 import pytest
 
-from kvorum import AsyncClient, Busy, Client, Lock, Unavailable
-from tests.harness.member import Member
+from kvorum import AsyncClient, Client, Lock, Unavailable, WaitTimeout
+from tests.harness.member import MemberProcess
 
 
 def test_acquire_returns_false_if_the_lock_is_taken(db: Client) -> None:
-    mine, theirs = db.lock("door"), db.lock("door", timeout=0)
-    assert not mine.locked()
-    assert isinstance(mine.acquire(blocking=False), Lock)
-    assert theirs.acquire(blocking=False) is False
-    began = monotonic()
-    assert theirs.acquire(blocking_timeout=0.2) is False
-    assert monotonic() - began >= 0.15
-    with pytest.raises(Busy):
-        theirs.acquire()
-    assert theirs.locked()
-    assert theirs.contenders() == [f"{socket.gethostname()} {os.getpid()}"]
-    mine.release()
-    assert theirs.acquire(blocking_timeout=30)
-    theirs.release()
-    assert (mine.locked(), mine.contenders()) == (False, [])
+    holder, contender = db.lock("door"), db.lock("door", timeout=0)
+    assert not holder.locked()
+    assert isinstance(holder.acquire(blocking=False), Lock)
+    assert contender.acquire(blocking=False) is False
+    started_at = monotonic()
+    assert contender.acquire(blocking_timeout=0.2) is False
+    assert monotonic() - started_at >= 0.15
+    with pytest.raises(WaitTimeout):
+        contender.acquire()
+    assert contender.locked()
+    assert contender.contenders() == [f"{socket.gethostname()} {os.getpid()}"]
+    holder.release()
+    assert contender.acquire(blocking_timeout=30)
+    contender.release()
+    assert (holder.locked(), holder.contenders()) == (False, [])
 
 
-def test_contenders_are_in_the_order_of_the_queue(db: Client) -> None:
-    def take_turn(name: str) -> None:
+def test_contenders_are_listed_in_queue_order(db: Client) -> None:
+    def lead_once(name: str) -> None:
         with db.lead("chair", value=name):
             pass
 
-    chair = db.lead("chair", value="first")
-    with ThreadPoolExecutor(5) as pool, chair, db.watch(prefix="chair/") as joined:
+    election = db.lead("chair", value="first")
+    with ThreadPoolExecutor(5) as pool, election, db.watch(prefix="chair/") as queue_events:
         for name in "edcba":
-            pool.submit(take_turn, name)
-            next(joined)
-        assert chair.contenders() == ["first", *"edcba"]
+            pool.submit(lead_once, name)
+            next(queue_events)
+        assert election.contenders() == ["first", *"edcba"]
 
 
-def test_the_async_form(server: Member) -> None:
+def test_async_lock_supports_nonblocking_acquire(server: MemberProcess) -> None:
     async def contend() -> None:
         async with AsyncClient(server.endpoint) as db, db.lock("async door"):
-            door = db.lock("async door")
-            assert await door.acquire(blocking=False) is False
-            assert await door.locked()
+            lock = db.lock("async door")
+            assert await lock.acquire(blocking=False) is False
+            assert await lock.locked()
 
     asyncio.run(contend())
 
 
-def test_an_outage_is_not_mistaken_for_a_taken_lock() -> None:
+def test_outage_is_not_mistaken_for_held_lock() -> None:
     with Client("127.0.0.1:1", timeout=0.2) as db:
         with pytest.raises(Unavailable):
             db.lock("door").acquire(blocking=False)

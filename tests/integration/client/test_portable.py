@@ -9,41 +9,41 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.certificates import Authority
+from tests.harness.certificates import CertificateAuthority
 from tests.harness.member import MemberFactory
-from tests.harness.portable import python
+from tests.harness.portable import make_python_command
 from tests.harness.ports import free_port
 from tests.harness.project import ROOT
 
 
-def run(program: str, **variables: str) -> str:
+def run_portable_script(script: str, **variables: str) -> str:
     env = os.environ | variables
-    command = python(program, portable=True)
-    done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stderr) == (0, ""), done.stdout + done.stderr
-    return done.stdout
+    command = make_python_command(script, portable=True)
+    result = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stderr) == (0, ""), result.stdout + result.stderr
+    return result.stdout
 
 
 @pytest.mark.slow
-def test_the_tests_for_other_systems_pass_over_tls(
+def test_portable_suite_passes_over_tls(
     members: MemberFactory, kvorum: Path, tmp_path: Path
 ) -> None:
-    authority = Authority(tmp_path / "ca")
-    ada, url = authority.issue("ada"), f"https://127.0.0.1:{free_port()}"
-    members(kvorum).also_at(url, authority.issue("server"), authority.ca).start()
+    ca = CertificateAuthority(tmp_path / "ca")
+    client_cert, url = ca.issue("ada"), f"https://127.0.0.1:{free_port()}"
+    members(kvorum).add_tls_listener(url, ca.issue("server"), ca.ca_file).start()
     arguments = [str(ROOT / "tests/e2e/portable"), f"--basetemp={tmp_path / 'tests'}"]
-    run(
+    run_portable_script(
         f"import pytest; raise SystemExit(pytest.main({arguments!r}))",
         PYTEST_DISABLE_PLUGIN_AUTOLOAD="1",
         PYTEST_ADDOPTS="",
         ETCDCTL_ENDPOINTS=url,
-        ETCDCTL_CACERT=authority.ca,
-        ETCDCTL_CERT=ada.cert,
-        ETCDCTL_KEY=ada.key,
+        ETCDCTL_CACERT=ca.ca_file,
+        ETCDCTL_CERT=client_cert.cert,
+        ETCDCTL_KEY=client_cert.key,
     )
 
 
-PLANTED = """
+LINUX_FEATURES_SCRIPT = """
 import asyncio
 from kvorum import Client, Unavailable
 from kvorum.common.net import keepalive
@@ -69,6 +69,6 @@ with Client("unix://socket:0", timeout=0.1) as db:
 """
 
 
-def test_linux_is_hidden_from_the_client() -> None:
-    printed = run(PLANTED).splitlines()
-    assert ["does not support Unix sockets" in line for line in printed] == [True, True], printed
+def test_linux_features_are_hidden_from_client() -> None:
+    output = run_portable_script(LINUX_FEATURES_SCRIPT).splitlines()
+    assert ["does not support Unix sockets" in line for line in output] == [True, True], output

@@ -14,37 +14,37 @@ from typing import Any
 
 import pytest
 
-from kvorum import AsyncClient, Client, Key, Put, Refused, Unavailable
-from kvorum.client.blocking.held import Held
+from kvorum import AsyncClient, Client, InvalidRequest, Key, Put, Unavailable
+from kvorum.client.blocking.held import ManagedResource
 from kvorum.recipes import Barrier, Queue, ReadWriteLock, Semaphore
-from tests.harness.certificates import Authority, put, replace
+from tests.harness.certificates import CertificateAuthority, replace_cert_files, write_atomically
 from tests.harness.member import MemberFactory
 from tests.harness.ports import free_port
 
-URL = "etcd://ada:se%2Fcret@a:1,b/config/%C3%BC/?timeout=2"
+FULL_URL = "etcd://ada:se%2Fcret@a:1,b/config/%C3%BC/?timeout=2"
 
 
 def test_all_settings_fit_into_one_url() -> None:
-    for kind in (Client, AsyncClient):
-        view = kind(URL)._view
+    for client_type in (Client, AsyncClient):
+        view = client_type(FULL_URL)._view
         settings = view.session.settings
         assert list(map(str, settings.urls)) == ["http://a:1", "http://b:2379"]
         assert (settings.user, settings.password) == ("ada", "se/cret")
-        assert view.space.name("config/ü/theme".encode()) == "theme"
+        assert view.namespace.to_client_key("config/ü/theme".encode()) == "theme"
         assert view.timeout == 2
-    given = Client(URL, user="bob", password="x", timeout=3)._view
-    assert (given.session.settings.user, given.session.settings.password) == ("bob", "x")
-    assert given.timeout == 3
+    overridden = Client(FULL_URL, user="bob", password="x", timeout=3)._view
+    assert (overridden.session.settings.user, overridden.session.settings.password) == ("bob", "x")
+    assert overridden.timeout == 3
 
 
 @pytest.mark.parametrize("endpoints", [("a:1", "b:1"), ("a:1,b:1",), (["a:1", "b:1"],)])
-def test_endpoints_are_texts_or_lists(endpoints: tuple[str]) -> None:
+def test_endpoints_can_be_strings_or_lists(endpoints: tuple[str]) -> None:
     urls = Client(*endpoints)._view.session.settings.urls
     assert list(map(str, urls)) == ["http://a:1", "http://b:1"]
 
 
 def test_settings_come_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("ETCDCTL_ENDPOINTS", URL)
+    monkeypatch.setenv("ETCDCTL_ENDPOINTS", FULL_URL)
     assert Client()._view.session.settings.user == "ada"
     assert not Client("a:1")._view.session.settings.user
 
@@ -53,7 +53,7 @@ def test_settings_come_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> 
     ("user", "password", "login"),
     [("a:b", "", ("a", "b")), ("a:b", "c", ("a:b", "c")), ("a", "c", ("a", "c"))],
 )
-def test_a_login_in_the_environment_means_what_it_means_to_etcdctl(
+def test_credentials_in_environment_are_parsed_like_etcdctl(
     monkeypatch: pytest.MonkeyPatch, user: str, password: str, login: tuple[str, str]
 ) -> None:
     monkeypatch.setenv("ETCDCTL_USER", user)
@@ -62,19 +62,22 @@ def test_a_login_in_the_environment_means_what_it_means_to_etcdctl(
     assert (settings.user, settings.password) == login
 
 
-def held(take: Callable[[Client], Held[Any]]) -> None:
-    with Client("a:1") as db, take(db):
+def enter_resource(make_resource: Callable[[Client], ManagedResource[Any]]) -> None:
+    with Client("a:1") as db, make_resource(db):
         pass
 
 
-MISTAKES: dict[str, tuple[Callable[[], object], str]] = {
+INVALID_CALLS: dict[str, tuple[Callable[[], object], str]] = {
     "a port on its own": (lambda: Client("localhost", 2379), "text, such as 'localhost:2379'"),  # type: ignore[arg-type]
     "a number as a value": (lambda: Client("a:1").put("a", 1), "must be text or bytes"),  # type: ignore[arg-type]
     "a number as a key": (lambda: Client("a:1").get(1), "must be text or bytes"),  # type: ignore[call-overload]
     "an unknown setting": (lambda: Client("etcd://a:1/?ttl=2"), "in the URL: ttl"),
     "a time to live as text": (lambda: Client("a:1").put("a", "", ttl="5"), "must be a whole"),  # type: ignore[arg-type]
     "no time to live": (lambda: Put("a", "", ttl=0), "ttl must be at least 1, not 0"),
-    "half a second": (lambda: held(lambda db: db.lease(ttl=0.5)), "must be a whole number"),  # type: ignore[arg-type]
+    "half a second": (
+        lambda: enter_resource(lambda db: db.lease(ttl=0.5)),
+        "must be a whole number",
+    ),  # type: ignore[arg-type]
     "a lease's name": (lambda: Client("a:1").put("a", "", lease="l"), "lease= accepts a lease"),  # type: ignore[arg-type]
     "a revision as text": (lambda: Client("a:1").get("a", revision="7"), "must be a whole"),  # type: ignore[call-overload]
     "a revision below 0": (lambda: Client("a:1").get("a", revision=-1), "must be at least 0"),
@@ -83,16 +86,25 @@ MISTAKES: dict[str, tuple[Callable[[], object], str]] = {
     "a start as text": (lambda: Client("a:1").watch(after="7"), "must be a whole number"),  # type: ignore[call-overload]
     "a difference of times": (lambda: Client("a:1", timeout=timedelta(1)), "must be a number"),  # type: ignore[arg-type]
     "a time in words": (lambda: Client("etcd://a:1/?timeout=long"), "must be a number"),
-    "a wait as text": (lambda: held(lambda db: db.lock("a", timeout="5")), "timeout must be a num"),  # type: ignore[arg-type]
-    "a leader's number": (lambda: held(lambda db: db.lead("a", value=1)), "must be text"),  # type: ignore[arg-type]
+    "a wait as text": (
+        lambda: enter_resource(lambda db: db.lock("a", timeout="5")),
+        "timeout must be a num",
+    ),  # type: ignore[arg-type]
+    "a leader's number": (lambda: enter_resource(lambda db: db.lead("a", value=1)), "must be text"),  # type: ignore[arg-type]
     "the name of a function": (
         lambda: Client("a:1").lock("a", on_lost="stop"),  # type: ignore[arg-type]
         "on_lost must be a function",
     ),
-    "a lock for ever": (lambda: held(lambda db: db.lock("a", timeout=nan)), "timeout must be 0 or"),
-    "a wait into the past": (lambda: held(lambda db: db.lock("a", timeout=-1)), "timeout must be"),
+    "a lock for ever": (
+        lambda: enter_resource(lambda db: db.lock("a", timeout=nan)),
+        "timeout must be 0 or",
+    ),
+    "a wait into the past": (
+        lambda: enter_resource(lambda db: db.lock("a", timeout=-1)),
+        "timeout must be",
+    ),
     "a wait for a place": (
-        lambda: held(lambda db: Semaphore(db, "a", 1).take(timeout=-1)),  # type: ignore[arg-type, return-value]
+        lambda: enter_resource(lambda db: Semaphore(db, "a", 1).take(timeout=-1)),  # type: ignore[arg-type, return-value]
         "timeout must be 0 or more",
     ),
     "no end": (lambda: Client("a:1").with_options(timeout=inf), "timeout must be above 0"),
@@ -135,20 +147,20 @@ MISTAKES: dict[str, tuple[Callable[[], object], str]] = {
 }
 
 
-@pytest.mark.parametrize("mistake", MISTAKES)
-def test_a_mistake_is_told_without_a_password(mistake: str) -> None:
-    make, said = MISTAKES[mistake]
-    with pytest.raises((TypeError, ValueError, Refused), match=said) as told:
-        make()
-    assert "secret" not in str(told.value)
+@pytest.mark.parametrize("case", INVALID_CALLS)
+def test_invalid_argument_is_reported_without_revealing_password(case: str) -> None:
+    call, message = INVALID_CALLS[case]
+    with pytest.raises((TypeError, ValueError, InvalidRequest), match=message) as exc_info:
+        call()
+    assert "secret" not in str(exc_info.value)
 
 
-def test_a_member_may_have_any_number_of_64_bits() -> None:
+def test_member_id_can_be_any_uint64() -> None:
     with Client(f"127.0.0.1:{free_port()}", timeout=0.1) as db, pytest.raises(Unavailable):
         db.cluster.remove_member(2**64 - 1)
 
 
-def test_a_backup_takes_the_place_of_files_only(tmp_path: Path) -> None:
+def test_snapshot_overwrites_only_regular_files(tmp_path: Path) -> None:
     """Not that of a device. No server is asked: there is none."""
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
@@ -158,7 +170,7 @@ def test_a_backup_takes_the_place_of_files_only(tmp_path: Path) -> None:
     assert pipe.is_fifo()
 
 
-def test_what_is_shown_has_no_password() -> None:
+def test_repr_hides_password() -> None:
     db = Client("http://ada:secret@a:1").namespace("config/")
     assert repr(db) == "<Client of http://a:1, 'config/'>"
     assert "secret" not in repr(db._view.session.settings)
@@ -166,46 +178,48 @@ def test_what_is_shown_has_no_password() -> None:
 
 
 @pytest.mark.slow
-def test_certificates_are_taken_up_when_their_files_change(
+def test_certificates_are_reloaded_when_files_change(
     members: MemberFactory, kvorum: Path, tmp_path: Path
 ) -> None:
-    authority = Authority(tmp_path / "old")
-    server, ada = authority.issue("server"), authority.issue("ada")
+    ca = CertificateAuthority(tmp_path / "old")
+    server_cert, client_cert = ca.issue("server"), ca.issue("ada")
     url = f"https://127.0.0.1:{free_port()}"
 
-    member = members(kvorum).also_at(url, server, authority.ca)
+    member = members(kvorum).add_tls_listener(url, server_cert, ca.ca_file)
 
     @contextmanager
-    def serve() -> Iterator[None]:
+    def run_member() -> Iterator[None]:
         member.start()
         yield
         member.stop()
 
-    def ask_async(**more: Any) -> object:
-        async def ask() -> object:
-            async with AsyncClient(url, **more) as db:
+    def get_async(**options: Any) -> object:
+        async def get_key() -> object:
+            async with AsyncClient(url, **options) as db:
                 return await db.get("a")
 
-        return asyncio.run(ask())
+        return asyncio.run(get_key())
 
-    with Client(url, cacert=authority.ca, cert=ada.cert, key=ada.key, timeout=60) as running:
-        with serve():
-            running.put("a", "old")
-            for ask in (lambda **more: Client(url, **more).get("a"), ask_async):
+    with Client(
+        url, cacert=ca.ca_file, cert=client_cert.cert, key=client_cert.key, timeout=60
+    ) as client:
+        with run_member():
+            client.put("a", "old")
+            for get_key in (lambda **options: Client(url, **options).get("a"), get_async):
                 with pytest.raises(Unavailable, match="requires a client certificate"):
-                    ask(cacert=authority.ca, timeout=60)
+                    get_key(cacert=ca.ca_file, timeout=60)
                 with pytest.raises(Unavailable, match="does not trust the CA of the server's"):
-                    ask(cert=ada.cert, key=ada.key, timeout=60)
-        new = Authority(tmp_path / "new")
-        replace(server, new.issue("server"))
-        replace(ada, new.issue("ada"))
-        put(authority.ca, Path(new.ca).read_bytes())
-        with serve():
-            running.put("a", "new")
+                    get_key(cert=client_cert.cert, key=client_cert.key, timeout=60)
+        new_ca = CertificateAuthority(tmp_path / "new")
+        replace_cert_files(server_cert, new_ca.issue("server"))
+        replace_cert_files(client_cert, new_ca.issue("ada"))
+        write_atomically(ca.ca_file, Path(new_ca.ca_file).read_bytes())
+        with run_member():
+            client.put("a", "new")
 
 
 @pytest.fixture
-def environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> pytest.MonkeyPatch:
+def clean_env(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> pytest.MonkeyPatch:
     """``KVORUM_DIR`` is an empty directory, and etcdctl's variables are not set."""
     for name in [name for name in os.environ if name.startswith("ETCDCTL_")]:
         monkeypatch.delenv(name)
@@ -213,22 +227,26 @@ def environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> pytest.Monke
     return monkeypatch
 
 
-def test_the_directory_of_a_member(environment: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    def connects(**arguments: str) -> tuple[str, str, str]:
+def test_settings_are_read_from_member_directory(
+    clean_env: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    def resolve_settings(**arguments: str) -> tuple[str, str, str]:
         settings = Client(**arguments)._view.session.settings
         return str(settings.urls[0]), settings.user, settings.password
 
-    with pytest.raises(Refused, match=f"KVORUM_DIR is set, but {tmp_path} has no kvorumctl.env"):
+    with pytest.raises(
+        InvalidRequest, match=f"KVORUM_DIR is set, but {tmp_path} has no kvorumctl.env"
+    ):
         Client()
     (tmp_path / "kvorumctl.env").write_text("ETCDCTL_USER=kvorum\nETCDCTL_ENDPOINTS=\n")
-    with pytest.raises(Refused, match="has no ETCDCTL_ENDPOINTS"):
+    with pytest.raises(InvalidRequest, match="has no ETCDCTL_ENDPOINTS"):
         Client()
     text = "ETCDCTL_ENDPOINTS=a:1\nETCDCTL_USER=kvorum\nETCDCTL_PASSWORD=secret\n"
     (tmp_path / "kvorumctl.env").write_text(text)
-    assert connects() == ("http://a:1", "kvorum", "secret")
-    assert connects(user="ada") == ("http://a:1", "ada", "")
-    environment.setenv("ETCDCTL_ENDPOINTS", "b:1")
-    assert connects() == ("http://b:1", "", "")
+    assert resolve_settings() == ("http://a:1", "kvorum", "secret")
+    assert resolve_settings(user="ada") == ("http://a:1", "ada", "")
+    clean_env.setenv("ETCDCTL_ENDPOINTS", "b:1")
+    assert resolve_settings() == ("http://b:1", "", "")
 
 
 @pytest.mark.parametrize(
@@ -243,10 +261,10 @@ def test_the_directory_of_a_member(environment: pytest.MonkeyPatch, tmp_path: Pa
         ([], {}, "ETCDCTL_INSECURE_TRANSPORT"),
     ],
 )
-def test_no_setting_is_ignored(
-    environment: pytest.MonkeyPatch, endpoints: list[str], arguments: dict[str, str], variable: str
+def test_conflicting_or_unsupported_settings_are_rejected(
+    clean_env: pytest.MonkeyPatch, endpoints: list[str], arguments: dict[str, str], variable: str
 ) -> None:
-    environment.delenv("KVORUM_DIR")
-    environment.setenv(variable or "UNRELATED", "no")
+    clean_env.delenv("KVORUM_DIR")
+    clean_env.setenv(variable or "UNRELATED", "no")
     with pytest.raises(ValueError, match=variable or None):
         Client(*endpoints, **arguments)

@@ -10,48 +10,50 @@ from contextlib import asynccontextmanager
 import pytest
 
 from kvorum import AsyncClient, Get
-from kvorum.common.h2.server import Call, GrpcServer, Method
+from kvorum.common.h2.server import GrpcMethod, GrpcServer, ServerCall
 from kvorum.common.pb import etcdserverpb as pb
 
 
 @asynccontextmanager
-async def serving(**methods: Method) -> AsyncIterator[str]:
+async def serve_kv_methods(**methods: GrpcMethod) -> AsyncIterator[str]:
     """The address of a server with these methods of the service for keys."""
     server = GrpcServer({f"/etcdserverpb.KV/{name}": method for name, method in methods.items()})
-    listening = socket.create_server(("127.0.0.1", 0))
-    await server.listen(listening)
+    listener = socket.create_server(("127.0.0.1", 0))
+    await server.listen(listener)
     try:
-        yield f"127.0.0.1:{listening.getsockname()[1]}"
+        yield f"127.0.0.1:{listener.getsockname()[1]}"
     finally:
         server.close()
 
 
-def test_a_cancelled_transaction_goes_on_at_the_server() -> None:
+def test_canceled_transaction_is_not_canceled_on_server() -> None:
     """Also the first call on a connection."""
 
-    async def story() -> None:
-        arrived: asyncio.Queue[Call] = asyncio.Queue()
-        ended: list[str] = []
+    async def scenario() -> None:
+        arrived: asyncio.Queue[ServerCall] = asyncio.Queue()
+        cancellations: list[str] = []
 
-        def hold(call: Call, _: bytes) -> None:
-            call.on_cancel = lambda: ended.append("cancelled")
+        def handle_txn(call: ServerCall, _: bytes) -> None:
+            call.on_cancel = lambda: cancellations.append("cancelled")
             arrived.put_nowait(call)
 
-        def answer(call: Call, _: bytes) -> None:
+        def handle_range(call: ServerCall, _: bytes) -> None:
             call.reply(pb.RangeResponse().SerializeToString())
 
         async with (
-            serving(Txn=Method(hold), Range=Method(answer)) as endpoint,
+            serve_kv_methods(
+                Txn=GrpcMethod(handle_txn), Range=GrpcMethod(handle_range)
+            ) as endpoint,
             AsyncClient(endpoint) as db,
         ):
             for _ in range(2):
-                committing = asyncio.create_task(db.commit(Get("a")))
-                held = await arrived.get()
-                committing.cancel()
+                commit_task = asyncio.create_task(db.commit(Get("a")))
+                pending_call = await arrived.get()
+                commit_task.cancel()
                 with pytest.raises(asyncio.CancelledError):
-                    await committing
+                    await commit_task
                 await db.get("a")  # on the same connection: the server reads this later
-                assert not ended
-                held.reply(pb.TxnResponse().SerializeToString())
+                assert not cancellations
+                pending_call.reply(pb.TxnResponse().SerializeToString())
 
-    asyncio.run(story())
+    asyncio.run(scenario())

@@ -6,10 +6,10 @@ import runpy
 
 from tests.harness.project import ROOT
 
-TOOL = ROOT / "tools" / "blocking.py"
+GENERATOR_PATH = ROOT / "tools" / "blocking.py"
 
 
-def test_the_blocking_form_is_as_new_as_the_async_one() -> None:
+def test_generated_blocking_client_is_up_to_date() -> None:
     """After a change of that, `make blocking` writes it anew."""
-    for path, text in runpy.run_path(str(TOOL))["written"]().items():
+    for path, text in runpy.run_path(str(GENERATOR_PATH))["written"]().items():
         assert path.read_text() == text, path

@@ -26,7 +26,7 @@ import pytest
 
 from kvorum import Client, embed
 from kvorum.embed import blocking, forks, member
-from tests.harness.plugin import refreeze
+from tests.harness.plugin import reset_gc_freeze
 from tests.harness.ports import free_port
 
 pytestmark = [
@@ -36,148 +36,154 @@ pytestmark = [
 ]
 
 T = TypeVar("T")
-SAMPLE: Final = 4
-PATIENCE: Final = 60
-FILES: Final = (blocking.__file__, forks.__file__, member.__file__)
-STARTING: Final = ("start", "_bind", "_make_methods", "_open", "_start_server", "_serve")
+SAMPLE_SIZE: Final = 4
+TIMEOUT_SECONDS: Final = 60
+TRACED_FILES: Final = (blocking.__file__, forks.__file__, member.__file__)
+STARTUP_FUNCTIONS: Final = ("start", "_bind", "_make_methods", "_open", "_start_server", "_serve")
 
 
-class Line(NamedTuple):
+class SourceLine(NamedTuple):
     file: str
     function: str
     number: int
 
 
-class Planted(Exception):
+class InjectedError(Exception):
     """Raised on purpose."""
 
 
-class Place:
+class MemberResources:
     """The data directory and the port that all members of a test use, one after the other."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.port = free_port()
-        self.written = 0
+        self.last_revision = 0
         self.settings: dict[str, Any] = {
-            "data_dir": folder,
+            "data_dir": directory,
             "listen_client_urls": f"http://127.0.0.1:{self.port}",
             "log_level": "fatal",
             "unsafe_no_fsync": True,
         }
 
-    def write(self, url: str) -> None:
+    def put_key(self, url: str) -> None:
         with Client(url) as db:
-            self.written = db.put("key", "")
+            self.last_revision = db.put("key", "")
 
-    def held_by(self, process: int) -> list[str]:
+    def list_open_files(self, pid: int) -> list[str]:
         """Return the member's files that a process has open."""
-        found = []
-        for link in Path(f"/proc/{process}/fd").iterdir():
+        targets = []
+        for link in Path(f"/proc/{pid}/fd").iterdir():
             with suppress(OSError):
-                found.append(os.readlink(link))
-        return [target for target in found if target.startswith(str(self.folder))]
+                targets.append(os.readlink(link))
+        return [target for target in targets if target.startswith(str(self.directory))]
 
-    def check_free(self, step: object) -> None:
-        assert self.held_by(os.getpid()) == [], step
+    def assert_released(self, step: object) -> None:
+        assert self.list_open_files(os.getpid()) == [], step
         with socket.socket() as probe:
             assert probe.connect_ex(("127.0.0.1", self.port)), f"the port is open after {step}"
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Iterator[Place]:
+def resources(tmp_path: Path) -> Iterator[MemberResources]:
     """After the test, no acknowledged write is lost, and no thread or descriptor is left."""
-    made = Place(tmp_path)
-    with_block(made)  # what a process does only once, such as imports, is not a step
+    resources = MemberResources(tmp_path)
+    run_member_in_with_block(
+        resources
+    )  # what a process does only once, such as imports, is not a step
     gc.collect()
     threads, files = threading.active_count(), len(os.listdir("/proc/self/fd"))
     gc.freeze()  # so that collections do not have to scan all of pytest
     try:
-        yield made
-        with embed.run(**made.settings) as running, Client(running.client_url) as db:
-            assert db.get("key", default="").mod_revision >= made.written
-        deadline = time.monotonic() + PATIENCE
+        yield resources
+        with embed.run(**resources.settings) as running, Client(running.client_url) as db:
+            assert db.get("key", default="").mod_revision >= resources.last_revision
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         while True:
             gc.collect()
-            left = threading.active_count() - threads, len(os.listdir("/proc/self/fd")) - files
-            if max(left) <= 0:
+            leaked = threading.active_count() - threads, len(os.listdir("/proc/self/fd")) - files
+            if max(leaked) <= 0:
                 break
-            assert time.monotonic() < deadline, f"threads and descriptors left: {left}"
+            assert time.monotonic() < deadline, f"threads and descriptors left: {leaked}"
             time.sleep(0.05)
     finally:
-        refreeze()
+        reset_gc_freeze()
 
 
 @pytest.fixture
-def sample(request: pytest.FixtureRequest) -> Callable[[Sequence[T]], Sequence[T]]:
+def sampler(request: pytest.FixtureRequest) -> Callable[[Sequence[T]], Sequence[T]]:
     """Return a function that picks the steps to try."""
     if request.config.getoption("--long"):
         return lambda steps: steps
-    return lambda steps: steps[len(steps) // SAMPLE // 2 :: max(1, len(steps) // SAMPLE)]
+    return lambda steps: steps[len(steps) // SAMPLE_SIZE // 2 :: max(1, len(steps) // SAMPLE_SIZE)]
 
 
-Sample = Callable[[Sequence[Any]], Sequence[Any]]
-Story = Callable[[Place], None]
+StepSampler = Callable[[Sequence[Any]], Sequence[Any]]
+Scenario = Callable[[MemberResources], None]
 
 
-def with_block(place: Place) -> None:
-    with embed.run(**place.settings) as running:
-        place.write(running.client_url)
+def run_member_in_with_block(resources: MemberResources) -> None:
+    with embed.run(**resources.settings) as running:
+        resources.put_key(running.client_url)
 
 
-def with_handle(place: Place) -> None:
-    running = embed.start(**place.settings)
+def run_member_with_start_stop(resources: MemberResources) -> None:
+    running = embed.start(**resources.settings)
     try:
-        place.write(running.client_url)
+        resources.put_key(running.client_url)
     finally:
         running.stop()
 
 
-async def in_a_loop(place: Place) -> None:
-    async with embed.Member(embed.config(**place.settings)):
+async def run_member_on_event_loop(resources: MemberResources) -> None:
+    async with embed.Member(embed.config(**resources.settings)):
         await asyncio.sleep(0)
 
 
 @contextmanager
-def tracing(at_line: Callable[[Line], object], *, here: bool) -> Iterator[None]:
-    """Call a function before each line of `FILES`, in this thread or else in all new threads."""
+def trace_lines(on_line: Callable[[SourceLine], object], *, this_thread: bool) -> Iterator[None]:
+    """Call a function before each line of `TRACED_FILES`, in this thread or else in all new threads."""
 
-    def trace(frame: FrameType, event: str, _: object) -> Any:
+    def on_trace_event(frame: FrameType, event: str, _: object) -> Any:
         code = frame.f_code
-        if code.co_filename not in FILES:
+        if code.co_filename not in TRACED_FILES:
             return None
         if event == "line":
-            at_line(Line(code.co_filename, code.co_name, frame.f_lineno))
-        return trace
+            on_line(SourceLine(code.co_filename, code.co_name, frame.f_lineno))
+        return on_trace_event
 
-    install = sys.settrace if here else threading.settrace
-    install(trace)
+    install = sys.settrace if this_thread else threading.settrace
+    install(on_trace_event)
     try:
         yield
     finally:
         install(None)
 
 
-def lines(place: Place, story: Story, *, here: bool) -> list[Line]:
-    found: dict[Line, None] = {}
-    with tracing(found.setdefault, here=here):
-        story(place)
-    assert len(found) > (30 if here else 150)
-    return list(found)
+def collect_executed_lines(
+    resources: MemberResources, scenario: Scenario, *, this_thread: bool
+) -> list[SourceLine]:
+    seen: dict[SourceLine, None] = {}
+    with trace_lines(seen.setdefault, this_thread=this_thread):
+        scenario(resources)
+    assert len(seen) > (30 if this_thread else 150)
+    return list(seen)
 
 
-def once(point: Line, act: Callable[[], object]) -> Callable[[Line], None]:
-    """Return a function for `tracing` that acts before a line runs for the first time."""
-    left = [act]
+def run_once_at_line(
+    target: SourceLine, action: Callable[[], object]
+) -> Callable[[SourceLine], None]:
+    """Return a function for `trace_lines` that acts before a line runs for the first time."""
+    pending = [action]
 
-    def at_line(line: Line) -> None:
-        if line == point and left:
-            left.pop()()
+    def on_line(line: SourceLine) -> None:
+        if line == target and pending:
+            pending.pop()()
 
-    return at_line
+    return on_line
 
 
-def throw(error: type[BaseException]) -> None:
+def raise_error(error: type[BaseException]) -> None:
     raise error
 
 
@@ -186,162 +192,204 @@ def interrupt_twice(calls: int) -> None:
     Python switches off a trace function that raises, so the second one comes from a profiler."""
     entered = count(1)
 
-    def profile(frame: FrameType, event: str, _: object) -> None:
+    def on_profile_event(frame: FrameType, event: str, _: object) -> None:
         # An exception at the entry of `stop`, or when `run` is resumed, prevents the whole call.
         code = frame.f_code
-        is_ours = code.co_filename == blocking.__file__ and code.co_name not in ("run", "stop")
-        if event == "call" and is_ours and next(entered) == calls:
+        is_interruptible = code.co_filename == blocking.__file__ and code.co_name not in (
+            "run",
+            "stop",
+        )
+        if event == "call" and is_interruptible and next(entered) == calls:
             raise KeyboardInterrupt
 
-    sys.setprofile(profile)
+    sys.setprofile(on_profile_event)
     raise KeyboardInterrupt
 
 
-@pytest.mark.parametrize("story", [with_block, with_handle])
-def test_ctrl_c_at_any_line_of_the_caller(place: Place, story: Story, sample: Sample) -> None:
-    steps = [(line, calls) for calls in range(4) for line in lines(place, story, here=True)]
-    for line, calls in sample([step for step in steps if not is_outside(step[0])]):
+@pytest.mark.parametrize("scenario", [run_member_in_with_block, run_member_with_start_stop])
+def test_ctrl_c_at_any_caller_line_releases_resources(
+    resources: MemberResources, scenario: Scenario, sampler: StepSampler
+) -> None:
+    steps = [
+        (line, calls)
+        for calls in range(4)
+        for line in collect_executed_lines(resources, scenario, this_thread=True)
+    ]
+    for line, calls in sampler([step for step in steps if not is_bare_try(step[0])]):
         # Some lines run only if the other thread is slow.
         with suppress(KeyboardInterrupt):
             try:
-                with tracing(once(line, partial(interrupt_twice, calls)), here=True):
-                    story(place)
+                with trace_lines(
+                    run_once_at_line(line, partial(interrupt_twice, calls)), this_thread=True
+                ):
+                    scenario(resources)
             finally:
                 sys.setprofile(None)
-        place.check_free((line, calls))
+        resources.assert_released((line, calls))
 
 
-def is_outside(line: Line) -> bool:
+def is_bare_try(line: SourceLine) -> bool:
     """Whether this is a bare ``try``. It has no instructions, so a signal cannot arrive there, and
     only a trace function can raise an exception outside all enclosing ``try`` blocks."""
     return Path(line.file).read_text().splitlines()[line.number - 1].strip() == "try:"
 
 
 @pytest.mark.parametrize("times", [1, 2])
-def test_ctrl_c_at_any_line_of_the_member(place: Place, times: int, sample: Sample) -> None:
+def test_ctrl_c_at_any_member_line_releases_resources(
+    resources: MemberResources, times: int, sampler: StepSampler
+) -> None:
     """Real signals. The member's thread waits until the caller has received each of them."""
     received, finished = threading.Semaphore(0), threading.Event()
     is_inside = False
 
-    def handle(*_: object) -> None:
+    def on_sigint(*_: object) -> None:
         received.release()
         if is_inside:
             raise KeyboardInterrupt
 
-    def press() -> None:
+    def send_sigint() -> None:
         for _ in range(times):
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
-            assert received.acquire(timeout=PATIENCE)
+            assert received.acquire(timeout=TIMEOUT_SECONDS)
             time.sleep(0.002)  # a signal during an interrupt's first steps is the other test's job
         finished.set()
 
-    def story(place: Place) -> None:
-        with embed.run(**place.settings):
+    def start_and_stop(resources: MemberResources) -> None:
+        with embed.run(**resources.settings):
             pass
 
-    before = signal.signal(signal.SIGINT, handle)
+    old_handler = signal.signal(signal.SIGINT, on_sigint)
     try:
         interrupted = 0
-        for line in sample(lines(place, story, here=False)):
+        for line in sampler(collect_executed_lines(resources, start_and_stop, this_thread=False)):
             finished.clear()
-            with tracing(once(line, press), here=False):
+            with trace_lines(run_once_at_line(line, send_sigint), this_thread=False):
                 try:
                     try:
                         is_inside = True
-                        story(place)
+                        start_and_stop(resources)
                     finally:
                         is_inside = False
                 except KeyboardInterrupt:
                     interrupted += 1
-                    assert finished.wait(PATIENCE)
-            place.check_free(line)
-        assert interrupted >= SAMPLE - 1
+                    assert finished.wait(TIMEOUT_SECONDS)
+            resources.assert_released(line)
+        assert interrupted >= SAMPLE_SIZE - 1
     finally:
-        signal.signal(signal.SIGINT, before)
+        signal.signal(signal.SIGINT, old_handler)
 
 
-def test_an_error_at_any_line_of_a_start(place: Place, sample: Sample) -> None:
+def test_error_at_any_startup_line_releases_resources(
+    resources: MemberResources, sampler: StepSampler
+) -> None:
     steps = [
         line
-        for line in lines(place, with_block, here=False)
-        if line.file == member.__file__ and line.function in STARTING and not is_outside(line)
+        for line in collect_executed_lines(resources, run_member_in_with_block, this_thread=False)
+        if line.file == member.__file__
+        and line.function in STARTUP_FUNCTIONS
+        and not is_bare_try(line)
     ]
-    for line in sample(steps):
-        with pytest.raises(Planted), tracing(once(line, partial(throw, Planted)), here=False):
-            with_block(place)
-        place.check_free(line)
+    for line in sampler(steps):
+        with (
+            pytest.raises(InjectedError),
+            trace_lines(
+                run_once_at_line(line, partial(raise_error, InjectedError)), this_thread=False
+            ),
+        ):
+            run_member_in_with_block(resources)
+        resources.assert_released(line)
 
 
-def after_turns(turns: int, act: Callable[[], object], times: int = 1) -> None:
-    """Act in ``times`` consecutive turns of the event loop, after ``turns`` others."""
-    if turns <= 0:
-        act()
-    if turns + times > 1:
-        asyncio.get_running_loop().call_soon(after_turns, turns - 1, act, times)
+def call_after_iterations(iterations: int, action: Callable[[], object], times: int = 1) -> None:
+    """Act in ``times`` consecutive turns of the event loop, after ``iterations`` others."""
+    if iterations <= 0:
+        action()
+    if iterations + times > 1:
+        asyncio.get_running_loop().call_soon(call_after_iterations, iterations - 1, action, times)
 
 
-def run_with(place: Place, line: Line, act: Callable[[asyncio.Task[Any]], object]) -> None:
+def run_with_action_at_line(
+    resources: MemberResources, line: SourceLine, action: Callable[[asyncio.Task[Any]], object]
+) -> None:
     """Run a member on this thread's loop, and act on the program's task when it reaches a line."""
     tasks = []
 
     async def main() -> None:
         tasks.append(asyncio.current_task())
-        await in_a_loop(place)
+        await run_member_on_event_loop(resources)
 
-    def at_line() -> None:
+    def on_line() -> None:
         with suppress(RuntimeError):  # the loop has ended
             asyncio.get_running_loop()
-            act(tasks[0])
+            action(tasks[0])
 
-    with tracing(once(line, at_line), here=True):
+    with trace_lines(run_once_at_line(line, on_line), this_thread=True):
         asyncio.run(main())
 
 
-def loop_lines(place: Place) -> list[Line]:
-    return lines(place, lambda place: asyncio.run(in_a_loop(place)), here=True)
+def collect_async_lines(resources: MemberResources) -> list[SourceLine]:
+    return collect_executed_lines(
+        resources,
+        lambda resources: asyncio.run(run_member_on_event_loop(resources)),
+        this_thread=True,
+    )
 
 
 @pytest.mark.parametrize("times", [1, 1000])
-def test_a_cancellation_at_any_line(place: Place, times: int, sample: Sample) -> None:
-    for line in sample(loop_lines(place)):
+def test_cancellation_at_any_line_releases_resources(
+    resources: MemberResources, times: int, sampler: StepSampler
+) -> None:
+    for line in sampler(collect_async_lines(resources)):
         with suppress(asyncio.CancelledError):
-            run_with(place, line, lambda task: after_turns(0, task.cancel, times))
-        place.check_free(line)
+            run_with_action_at_line(
+                resources, line, lambda task: call_after_iterations(0, task.cancel, times)
+            )
+        resources.assert_released(line)
 
 
-def test_a_loop_that_shuts_down_after_any_line(place: Place, sample: Sample) -> None:
+def test_loop_shutdown_at_any_line_releases_resources(
+    resources: MemberResources, sampler: StepSampler
+) -> None:
     """This is what a second Ctrl-C does to `asyncio.run`."""
-    for line in sample(loop_lines(place)):
+    for line in sampler(collect_async_lines(resources)):
         with suppress(KeyboardInterrupt):
-            run_with(place, line, lambda _: after_turns(1, partial(throw, KeyboardInterrupt)))
-        place.check_free(line)
+            run_with_action_at_line(
+                resources,
+                line,
+                lambda _: call_after_iterations(1, partial(raise_error, KeyboardInterrupt)),
+            )
+        resources.assert_released(line)
 
 
-@pytest.mark.parametrize("here", [True, False], ids=["caller", "member"])
-def test_a_fork_at_any_line(place: Place, here: bool, sample: Sample) -> None:
+@pytest.mark.parametrize("this_thread", [True, False], ids=["caller", "member"])
+def test_fork_at_any_line_leaks_nothing_to_child(
+    resources: MemberResources, this_thread: bool, sampler: StepSampler
+) -> None:
     """Another thread forks, and its child outlives the member."""
     children: list[int] = []
-    forking: list[threading.Thread] = []
+    fork_threads: list[threading.Thread] = []
 
-    def fork() -> None:
+    def fork_idle_child() -> None:
         children.append(os.fork())
         if not children[-1]:
-            time.sleep(PATIENCE)
+            time.sleep(TIMEOUT_SECONDS)
             os._exit(0)
 
-    def fork_aside() -> None:
-        forking.append(threading.Thread(target=fork))
-        forking[-1].start()
-        forking[-1].join(0.2)  # at some lines, forks have to wait
+    def fork_in_thread() -> None:
+        fork_threads.append(threading.Thread(target=fork_idle_child))
+        fork_threads[-1].start()
+        fork_threads[-1].join(0.2)  # at some lines, forks have to wait
 
-    for line in sample(lines(place, with_block, here=here)):
+    for line in sampler(
+        collect_executed_lines(resources, run_member_in_with_block, this_thread=this_thread)
+    ):
         try:
-            with tracing(once(line, fork_aside), here=here):
-                with_block(place)
-            while forking:
-                forking.pop().join()
-            assert [place.held_by(child) for child in children] in ([], [[]]), line
-            place.check_free(line)
+            with trace_lines(run_once_at_line(line, fork_in_thread), this_thread=this_thread):
+                run_member_in_with_block(resources)
+            while fork_threads:
+                fork_threads.pop().join()
+            assert [resources.list_open_files(child) for child in children] in ([], [[]]), line
+            resources.assert_released(line)
         finally:
             while children:
                 os.kill(children[-1], signal.SIGKILL)

@@ -14,116 +14,123 @@ from typing import Any, Final
 
 import pytest
 
-from kvorum import AsyncClient, Client, Error, Refused, embed
+from kvorum import AsyncClient, Client, Error, InvalidRequest, embed
 from kvorum.common.config import ConfigError
-from kvorum.member.backend.errors import LockedError
-from kvorum.member.server.errors import BadDataDirectory
-from kvorum.member.wal.errors import WriteFailed
-from tests.harness.loops import story, until
+from kvorum.member.backend.errors import DatabaseLockedError
+from kvorum.member.server.errors import BadDataDirectoryError
+from kvorum.member.wal.errors import WALWriteError
+from tests.harness.loops import async_test, poll_until
 
 pytestmark = pytest.mark.slow  # most tests start an interpreter
 
-ANY: Final = "http://127.0.0.1:0"
-PATIENCE: Final = 60
-PREAMBLE: Final = f"""
+ANY_PORT_URL: Final = "http://127.0.0.1:0"
+TIMEOUT_SECONDS: Final = 60
+SCRIPT_PREAMBLE: Final = f"""
 import asyncio, os, socket, sys, threading, warnings
 from kvorum import Client, embed
 warnings.filterwarnings("ignore", ".*use of fork")
-settings = dict(data_dir="data", listen_client_urls="{ANY}", log_level="error", bcrypt_cost=4)
+settings = dict(data_dir="data", listen_client_urls="{ANY_PORT_URL}", log_level="error", bcrypt_cost=4)
 """
 
 
-def settings(folder: Path) -> dict[str, Any]:
-    return {"data_dir": folder / "data", "listen_client_urls": ANY, "log_level": "fatal"}
+def make_settings(directory: Path) -> dict[str, Any]:
+    return {
+        "data_dir": directory / "data",
+        "listen_client_urls": ANY_PORT_URL,
+        "log_level": "fatal",
+    }
 
 
-def output_of(program: str, folder: Path) -> str:
-    done = subprocess.run(
-        [sys.executable, "-c", program],
-        cwd=folder,
+def run_script(script: str, directory: Path) -> str:
+    result = subprocess.run(
+        [sys.executable, "-c", script],
+        cwd=directory,
         capture_output=True,
         text=True,
-        timeout=PATIENCE,
+        timeout=TIMEOUT_SECONDS,
         check=False,
     )
-    assert (done.returncode, done.stderr) == (0, ""), done.stderr
-    return done.stdout
+    assert (result.returncode, result.stderr) == (0, ""), result.stderr
+    return result.stdout
 
 
-def fill_disk(folder: Path) -> None:
+def simulate_full_disk(directory: Path) -> None:
     """Make the next write to the log fail."""
     with open("/dev/full", "wb") as full:
         for link in Path("/proc/self/fd").iterdir():
-            if link.resolve().match(f"{folder}/data/member/wal/*.wal"):
+            if link.resolve().match(f"{directory}/data/member/wal/*.wal"):
                 os.dup2(full.fileno(), int(link.name), inheritable=False)
 
 
-def test_a_failure_frees_the_files_and_is_reported(tmp_path: Path) -> None:
-    told = SimpleQueue[BaseException]()
-    with pytest.raises(WriteFailed) as raised:  # noqa: SIM117, PT012 - the end of the block raises
-        with embed.run(on_fatal=told.put, **settings(tmp_path)) as member:
+def test_failure_is_reported_and_releases_files(tmp_path: Path) -> None:
+    failures = SimpleQueue[BaseException]()
+    with pytest.raises(WALWriteError) as raised:  # noqa: SIM117, PT012 - the end of the block raises
+        with embed.run(on_fatal=failures.put, **make_settings(tmp_path)) as member:
             with Client(member.client_url) as db:
                 db.put("a", "1")
-                fill_disk(tmp_path)
+                simulate_full_disk(tmp_path)
                 with pytest.raises(Error):
                     db.put("a", "2")
-            assert told.get(timeout=PATIENCE) is member.failure
-            with embed.run(**settings(tmp_path)) as again, Client(again.client_url) as db:
+            assert failures.get(timeout=TIMEOUT_SECONDS) is member.failure
+            with (
+                embed.run(**make_settings(tmp_path)) as restarted,
+                Client(restarted.client_url) as db,
+            ):
                 assert db.get("a", default="").text == "1"
     assert raised.value is member.failure
-    with pytest.raises(WriteFailed):
+    with pytest.raises(WALWriteError):
         member.stop()
 
 
-def test_the_block_s_own_error_mentions_the_failure(tmp_path: Path) -> None:
+def test_error_in_with_block_mentions_member_failure(tmp_path: Path) -> None:
     with (  # noqa: PT012 - the note is added at the end of the block
         pytest.raises(Error, match="The embedded member has failed: WriteFailed"),
-        embed.run(**settings(tmp_path)) as member,
+        embed.run(**make_settings(tmp_path)) as member,
         Client(member.client_url) as db,
     ):
-        fill_disk(tmp_path)
+        simulate_full_disk(tmp_path)
         db.put("a", "1")
 
 
-@story
-async def test_a_failure_on_the_program_s_loop(tmp_path: Path) -> None:
-    with pytest.raises(WriteFailed):  # noqa: PT012 - the end of the block raises
-        async with embed.Member(embed.config(**settings(tmp_path))) as member:
-            fill_disk(tmp_path)
+@async_test
+async def test_async_member_raises_failure_on_exit(tmp_path: Path) -> None:
+    with pytest.raises(WALWriteError):  # noqa: PT012 - the end of the block raises
+        async with embed.Member(embed.config(**make_settings(tmp_path))) as member:
+            simulate_full_disk(tmp_path)
             async with AsyncClient(member.client_url) as db:
                 with pytest.raises(Error):
                     await db.put("a", "1")
-            await until(lambda: member.failure)
+            await poll_until(lambda: member.failure)
 
 
-def test_a_loop_that_ends_stops_its_member(tmp_path: Path) -> None:
-    async def forget(number: int) -> None:
-        member = embed.Member(embed.config(**settings(tmp_path)))
+def test_member_stops_when_event_loop_ends(tmp_path: Path) -> None:
+    async def start_without_stopping(number: int) -> None:
+        member = embed.Member(embed.config(**make_settings(tmp_path)))
         await member.start()
         async with AsyncClient(member.client_url) as db:
             assert await db.count(prefix="") == number
             await db.put(str(number), "")
 
     for number in range(2):
-        asyncio.run(forget(number))
+        asyncio.run(start_without_stopping(number))
 
 
-def test_a_member_without_a_peer_port_stays_alone_until_it_gets_one(tmp_path: Path) -> None:
-    with embed.run(**settings(tmp_path)) as member, Client(member.client_url) as db:
+def test_adding_members_requires_peer_port(tmp_path: Path) -> None:
+    with embed.run(**make_settings(tmp_path)) as member, Client(member.client_url) as db:
         assert member.config.listen_peer_urls == ()
-        with pytest.raises(Refused, match="no peer address"):
+        with pytest.raises(InvalidRequest, match="no peer address"):
             db.cluster.add_member("http://127.0.0.1:1")
     with (
-        embed.run(listen_peer_urls=ANY, **settings(tmp_path)) as member,
+        embed.run(listen_peer_urls=ANY_PORT_URL, **make_settings(tmp_path)) as member,
         Client(member.client_url) as db,
     ):
-        [own] = db.cluster.members()
-        db.cluster.update_member(own.id, str(member.config.listen_peer_urls[0]))
+        [member_info] = db.cluster.members()
+        db.cluster.update_member(member_info.id, str(member.config.listen_peer_urls[0]))
         db.cluster.add_member("http://127.0.0.1:1", learner=True)
 
 
-def test_threads_use_the_member_after_the_last_line_and_then_it_stops(tmp_path: Path) -> None:
-    program = """
+def test_member_serves_other_threads_after_main_thread_exits(tmp_path: Path) -> None:
+    script = """
 from contextlib import ExitStack
 member = embed.start(**settings | dict(log_level="info", log_outputs="log"))
 os.chdir("/")
@@ -138,15 +145,15 @@ def late():
 
 threading.Thread(target=late).start()
 """
-    assert output_of(PREAMBLE + program, tmp_path) == "served\n"
+    assert run_script(SCRIPT_PREAMBLE + script, tmp_path) == "served\n"
     assert "closed etcd server" in (tmp_path / "log").read_text()
-    with embed.run(**settings(tmp_path)) as member, Client(member.client_url) as db:
+    with embed.run(**make_settings(tmp_path)) as member, Client(member.client_url) as db:
         assert [entry.key for entry in db.range(prefix="")] == ["late"]
 
 
-def test_a_child_holds_nothing_and_its_exit_changes_nothing(tmp_path: Path) -> None:
+def test_forked_child_inherits_no_files_and_does_not_stop_members(tmp_path: Path) -> None:
     """Three members with connections to each other, a client and a sidecar."""
-    program = """
+    script = """
 from kvorum import AsyncClient
 from kvorum.common.helpers import Helper
 
@@ -183,11 +190,11 @@ async def main():
 
 asyncio.run(main())
 """
-    assert output_of(PREAMBLE + program, tmp_path) == "[]\n"
+    assert run_script(SCRIPT_PREAMBLE + script, tmp_path) == "[]\n"
 
 
-def test_a_child_leaves_the_block_or_runs_its_own_member(tmp_path: Path) -> None:
-    program = """
+def test_forked_child_can_exit_or_run_its_own_member(tmp_path: Path) -> None:
+    script = """
 socket.setdefaulttimeout(60)
 ours, theirs = socket.socketpair()
 ours.setblocking(True)
@@ -204,7 +211,7 @@ with embed.run(**settings) as member, Client(member.client_url) as db:
         sys.exit()
     assert os.waitpid(other, 0)[1] == 0
 """
-    assert output_of(PREAMBLE + program, tmp_path) == "2 None\n"
+    assert run_script(SCRIPT_PREAMBLE + script, tmp_path) == "2 None\n"
 
 
 @pytest.mark.parametrize(
@@ -215,79 +222,84 @@ with embed.run(**settings) as member, Client(member.client_url) as db:
     ],
     ids=["gevent", "eventlet"],
 )
-def test_green_threads_are_refused(tmp_path: Path, library: str, patch: str) -> None:
-    program = """
+def test_green_threads_are_rejected(tmp_path: Path, library: str, patch: str) -> None:
+    script = """
 try:
     embed.start(**settings)
 except Exception as error:
     print(error)
 """
     quiet = "import warnings; warnings.simplefilter('ignore')\n"
-    assert f"{library} has monkey-patched" in output_of(
-        quiet + patch + PREAMBLE + program, tmp_path
+    assert f"{library} has monkey-patched" in run_script(
+        quiet + patch + SCRIPT_PREAMBLE + script, tmp_path
     )
 
 
-def test_a_deleted_directory_stops_the_member(tmp_path: Path) -> None:
-    told = SimpleQueue[BaseException]()
-    member = embed.start(on_fatal=told.put, **settings(tmp_path))
+def test_deleting_data_dir_stops_member(tmp_path: Path) -> None:
+    failures = SimpleQueue[BaseException]()
+    member = embed.start(on_fatal=failures.put, **make_settings(tmp_path))
     # In one step, because the member may be creating a file.
     shutil.rmtree((tmp_path / "data").rename(tmp_path / "deleted"))
-    assert "was deleted or moved while the member was running" in str(told.get(timeout=PATIENCE))
+    assert "was deleted or moved while the member was running" in str(
+        failures.get(timeout=TIMEOUT_SECONDS)
+    )
     with pytest.raises(FileNotFoundError):
         member.stop()
 
 
 @pytest.mark.parametrize("files", ["snap/*.mdb", "wal/*.wal"])
 def test_stop_reports_deleted_files(tmp_path: Path, files: str) -> None:
-    with embed.run(**settings(tmp_path)) as member, Client(member.client_url) as db:
+    with embed.run(**make_settings(tmp_path)) as member, Client(member.client_url) as db:
         db.cluster.defragment(db.cluster.members()[0].id)  # replacing the database is not a loss
-    member = embed.start(**settings(tmp_path))
+    member = embed.start(**make_settings(tmp_path))
     for path in tmp_path.glob(f"data/member/{files}"):
         path.unlink()
     with pytest.raises(FileNotFoundError, match="was deleted or moved"):
         member.stop()
 
 
-def test_a_path_that_goes_back_after_a_link(tmp_path: Path) -> None:
+def test_data_dir_resolves_dotdot_after_symlink(tmp_path: Path) -> None:
     (tmp_path / "releases" / "1").mkdir(parents=True)
     (tmp_path / "current").symlink_to(tmp_path / "releases" / "1")
-    embed.start(**settings(tmp_path) | {"data_dir": f"{tmp_path}/current/../data"}).stop()
+    embed.start(**make_settings(tmp_path) | {"data_dir": f"{tmp_path}/current/../data"}).stop()
     assert (tmp_path / "releases" / "data" / "member").exists()
 
 
-def test_a_request_to_rejoin_that_is_meant_for_another_member(tmp_path: Path) -> None:
-    with embed.run(**settings(tmp_path)) as member, Client(member.client_url) as db:
+def test_rejoin_marker_for_another_member_is_discarded(tmp_path: Path) -> None:
+    with embed.run(**make_settings(tmp_path)) as member, Client(member.client_url) as db:
         db.put("a", "kept")
-        [own] = member.config.initial_advertise_peer_urls
-    (tmp_path / "data" / "joining-again").write_text(f"{own} http://127.0.0.1:1\n")
-    with embed.run(**settings(tmp_path)) as member, Client(member.client_url) as db:
+        [peer_url] = member.config.initial_advertise_peer_urls
+    (tmp_path / "data" / "joining-again").write_text(f"{peer_url} http://127.0.0.1:1\n")
+    with embed.run(**make_settings(tmp_path)) as member, Client(member.client_url) as db:
         assert db.get("a").text == "kept"
     assert not (tmp_path / "data" / "joining-again").exists()
 
 
-def test_a_broken_logger_does_not_stop_the_member(tmp_path: Path) -> None:
-    class Broken(logging.Logger):
+def test_broken_logger_does_not_stop_member(tmp_path: Path) -> None:
+    class BrokenLogger(logging.Logger):
         def isEnabledFor(self, level: int) -> bool:
             raise RuntimeError
 
     try:
         with pytest.raises(TypeError, match="requires a logger"):
             embed.log_to("kvorum")  # type: ignore[arg-type]
-        embed.log_to(Broken("broken"))
-        embed.start(**settings(tmp_path) | {"log_level": "info"}).stop()
+        embed.log_to(BrokenLogger("broken"))
+        embed.start(**make_settings(tmp_path) | {"log_level": "info"}).stop()
     finally:
         embed.log_to(None)
 
 
-def test_mistakes_are_explained(tmp_path: Path) -> None:
+def test_misuse_raises_descriptive_errors(tmp_path: Path) -> None:
     with pytest.raises(TypeError, match="on_fatal must be a function"):
-        embed.start(on_fatal=3, **settings(tmp_path))  # type: ignore[arg-type]
+        embed.start(on_fatal=3, **make_settings(tmp_path))  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match="data_dir must not be empty"):
         embed.config(data_dir="")
-    with embed.run(**settings(tmp_path)), pytest.raises(LockedError, match="in this program"):
-        embed.start(**settings(tmp_path))
+    with (
+        embed.run(**make_settings(tmp_path)),
+        pytest.raises(DatabaseLockedError, match="in this program"),
+    ):
+        embed.start(**make_settings(tmp_path))
     for name, owner in (("kvorumctl.env", "`kvorum up`"), ("copy.json", "embed.join")):
         (tmp_path / name).touch()
-        with pytest.raises(BadDataDirectory, match=f"belongs to {owner}"):
-            embed.start(**settings(tmp_path) | {"data_dir": tmp_path})
+        with pytest.raises(BadDataDirectoryError, match=f"belongs to {owner}"):
+            embed.start(**make_settings(tmp_path) | {"data_dir": tmp_path})

@@ -8,19 +8,19 @@ import signal
 import pytest
 
 from kvorum.embed import joined
-from kvorum.embed.orders import JoinOrders, pid_namespace
+from kvorum.embed.orders import JoinOptions, get_pid_namespace
 
 
 @pytest.mark.parametrize("is_visible", [True, False])
-def test_only_a_process_in_the_same_namespace_is_killed(
+def test_process_is_killed_only_in_same_pid_namespace(
     monkeypatch: pytest.MonkeyPatch, is_visible: bool
 ) -> None:
     """In another container, the same ID belongs to an unrelated process."""
     signals: list[tuple[int, int]] = []
     monkeypatch.setattr(os, "kill", lambda pid, number: signals.append((pid, number)))
-    monkeypatch.setattr(joined, "STOP_SECONDS", 0)
-    keeper = joined._Keeper(JoinOrders._make([None] * len(JoinOrders._fields)))
-    keeper._handle("process", [7, pid_namespace() if is_visible else "pid:[1]"])
-    keeper._handle("stopping", None)
-    keeper.kill()
+    monkeypatch.setattr(joined, "STOP_TIMEOUT_SECONDS", 0)
+    supervisor = joined._MemberSupervisor(JoinOptions._make([None] * len(JoinOptions._fields)))
+    supervisor._handle_report("process", [7, get_pid_namespace() if is_visible else "pid:[1]"])
+    supervisor._handle_report("stopping", None)
+    supervisor.kill_if_overdue()
     assert signals == [(7, signal.SIGKILL)] * is_visible

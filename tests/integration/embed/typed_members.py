@@ -8,16 +8,16 @@ from pathlib import Path
 from kvorum import embed
 
 
-def good(folder: Path) -> list[embed.ServerConfig]:
+def check_valid_settings(directory: Path) -> list[embed.ServerConfig]:
     return [
         embed.config(),
-        embed.config(data_dir=folder, listen_client_urls="http://127.0.0.1:0", log_level="warn"),
+        embed.config(data_dir=directory, listen_client_urls="http://127.0.0.1:0", log_level="warn"),
         embed.config(listen_client_urls=["http://127.0.0.1:0", "http://[::1]:0"], cors=["*"]),
         embed.config(quota_backend_bytes=1 << 30, watch_progress_notify_interval=60),
     ]
 
 
-def bad() -> None:
+def check_invalid_settings() -> None:
     embed.config(data_dri="data")  # type: ignore[call-arg]
     embed.config(quota_backend_bytes="two")  # type: ignore[arg-type]
     embed.Cluster(3, pre_vote="no")  # type: ignore[arg-type]

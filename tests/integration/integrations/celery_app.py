@@ -46,27 +46,27 @@ app.conf.update(
 )
 
 
-def note(file: str, *words: str) -> None:
-    with open(file, "a") as lines:
-        lines.write(" ".join(words) + "\n")
+def append_line(file: str, *fields: str) -> None:
+    with open(file, "a") as output:
+        output.write(" ".join(fields) + "\n")
 
 
 @signals.task_received.connect
-def received(request: Any, **_: object) -> None:
-    note("received", request.args[0], request.request_dict["due"], request.id)
+def on_task_received(request: Any, **_: object) -> None:
+    append_line("received", request.args[0], request.request_dict["due"], request.id)
 
 
 @app.task(name="plain")
-def plain(entry: str) -> None:
+def noop_task(entry: str) -> None:
     pass
 
 
 @app.task(name="once", base=Once, bind=True)
-def once(self: Any, entry: str) -> None:
-    note("done", entry, self.request.due, self.request.id)
+def deduplicated_task(self: Any, entry: str) -> None:
+    append_line("done", entry, self.request.due, self.request.id)
 
 
-def freeze(mode: str, body: Any) -> None:
+def freeze_if_trap_set(mode: str, body: Any) -> None:
     """Stop this process between recording and sending, if the test has set a trap."""
     if body[0][0].startswith(mode):
         with suppress(FileNotFoundError):
@@ -74,5 +74,5 @@ def freeze(mode: str, body: Any) -> None:
             signal.raise_signal(signal.SIGSTOP)
 
 
-signals.before_task_publish.connect(lambda body, **_: freeze("most", body), weak=False)
-signals.after_task_publish.connect(lambda body, **_: freeze("least", body), weak=False)
+signals.before_task_publish.connect(lambda body, **_: freeze_if_trap_set("most", body), weak=False)
+signals.after_task_publish.connect(lambda body, **_: freeze_if_trap_set("least", body), weak=False)

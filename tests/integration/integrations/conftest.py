@@ -1,9 +1,9 @@
 """Each integration is tested with Kvorum and with etcd."""
 
 from tests.harness.stores import (  # noqa: F401 - fixtures
+    shared_server_etcd35,
+    shared_server_etcd37,
+    shared_server_factory,
+    shared_server_kvorum,
     store,
-    store_factory,
-    store_of_etcd35,
-    store_of_etcd37,
-    store_of_ours,
 )

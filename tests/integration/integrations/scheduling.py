@@ -16,42 +16,44 @@ from apscheduler.schedulers.blocking import BlockingScheduler
 from kvorum.client.session import Session
 from kvorum.integrations.apscheduler import KvorumJobStore
 
-CURRENT = threading.local()
+THREAD_STATE = threading.local()
 
 
-def remember(record: logging.LogRecord) -> bool:
+def capture_scheduled_time(record: logging.LogRecord) -> bool:
     """APScheduler does not pass the scheduled time to a job, but logs it in the job's thread."""
     if record.msg.startswith("Running job"):
-        CURRENT.run = f"{record.args[0].id} {round(record.args[-1].timestamp())}"
+        THREAD_STATE.run = f"{record.args[0].id} {round(record.args[-1].timestamp())}"
     return record.levelno > logging.INFO
 
 
-def work() -> None:
-    os.write(LOG, f"start {CURRENT.run}\n".encode())
+def run_job() -> None:
+    os.write(LOG_FD, f"start {THREAD_STATE.run}\n".encode())
     time.sleep(0.05)  # so that failures hit runs in progress
-    os.write(LOG, f"end {CURRENT.run}\n".encode())
+    os.write(LOG_FD, f"end {THREAD_STATE.run}\n".encode())
 
 
-def make(kind: type) -> BlockingScheduler:
+def create_scheduler(scheduler_class: type) -> BlockingScheduler:
     store = KvorumJobStore(sys.argv[2], allow=["__main__"], at_least_once=["least*"], ttl=3)
-    return kind(jobstores={"default": store})
+    return scheduler_class(jobstores={"default": store})
 
 
 async def main() -> None:
-    make(AsyncIOScheduler).start()
+    create_scheduler(AsyncIOScheduler).start()
     await asyncio.Event().wait()
 
 
 if __name__ == "__main__":
-    Session._meet = lambda *_: ()  # or the client would bypass the routes that the test breaks
-    LOG = os.open(sys.argv[3], os.O_WRONLY | os.O_APPEND)
-    logging.getLogger("apscheduler.executors.default").addFilter(remember)
+    Session._discover_endpoints = (
+        lambda *_: ()
+    )  # or the client would bypass the routes that the test breaks
+    LOG_FD = os.open(sys.argv[3], os.O_WRONLY | os.O_APPEND)
+    logging.getLogger("apscheduler.executors.default").addFilter(capture_scheduled_time)
     logging.getLogger("apscheduler.executors.default").setLevel(logging.INFO)
     if sys.argv[1] == "asyncio":
         asyncio.run(main())
     elif sys.argv[1] == "blocking":
-        make(BlockingScheduler).start()
+        create_scheduler(BlockingScheduler).start()
     else:
-        scheduler = make(BackgroundScheduler)
+        scheduler = create_scheduler(BackgroundScheduler)
         scheduler.start()
         scheduler._thread.join()  # exit if that thread dies, so that the test notices

@@ -33,30 +33,30 @@ from kvorum import Client, OutcomeUnknown
 from kvorum.client.session import Session
 from kvorum.integrations.apscheduler import KvorumJobStore
 from kvorum.testing import Factory
-from tests.harness.member import Member
+from tests.harness.member import MemberProcess
 from tests.harness.project import ROOT
-from tests.harness.rough_way import RoughWay
+from tests.harness.rough_way import FlakyProxy
 from tests.harness.wait import wait_for
 
 CALLS: list[object] = []
-GATE = threading.Event()
+UNBLOCK_JOBS = threading.Event()
 HOUR = timedelta(hours=1)
 
 
-def note(what: object = None) -> None:
-    CALLS.append(what)
+def record_call(value: object = None) -> None:
+    CALLS.append(value)
 
 
-def hold(what: object = None) -> None:
-    CALLS.append(what)
-    GATE.wait(60)
+def record_and_block(value: object = None) -> None:
+    CALLS.append(value)
+    UNBLOCK_JOBS.wait(60)
 
 
-async def note_later() -> None:
+async def record_thread_async() -> None:
     CALLS.append(threading.current_thread())
 
 
-async def cancel_the_first_time(is_own_error: bool) -> None:
+async def cancel_first_run(is_own_error: bool) -> None:
     CALLS.append(None)
     if is_own_error:
         raise asyncio.CancelledError
@@ -65,31 +65,33 @@ async def cancel_the_first_time(is_own_error: bool) -> None:
         await asyncio.sleep(60)
 
 
-class Fleet:
+class SchedulerFleet:
     """Schedulers that share a prefix."""
 
     def __init__(self, endpoint: str) -> None:
         self.endpoint, self.prefix = endpoint, f"{uuid4()}/"
         self.db = Client(endpoint, timeout=30).namespace(f"{self.prefix}apscheduler/")
-        self.started: list[Any] = []
+        self.schedulers: list[Any] = []
         self.runs: list[tuple[str, datetime]] = []
 
-    def store(self, endpoint: str = "", timeout: float = 30, **options: Any) -> KvorumJobStore:
+    def create_job_store(
+        self, endpoint: str = "", timeout: float = 30, **options: Any
+    ) -> KvorumJobStore:
         url = f"etcd://{endpoint or self.endpoint}/{self.prefix}?timeout={timeout}"
         return KvorumJobStore(url, **{"allow": [__name__]} | options)
 
-    def start(self, *, paused: bool = False, zone: str = "UTC", **options: Any) -> Any:
+    def start_scheduler(self, *, paused: bool = False, zone: str = "UTC", **options: Any) -> Any:
         scheduler = BackgroundScheduler(
-            jobstores={"default": self.store(**options)},
+            jobstores={"default": self.create_job_store(**options)},
             job_defaults={"misfire_grace_time": None, "coalesce": False},
             timezone=zone,
         )
-        scheduler.add_listener(self._ran, events.EVENT_JOB_EXECUTED)
+        scheduler.add_listener(self._on_job_executed, events.EVENT_JOB_EXECUTED)
         scheduler.start(paused)
-        self.started.append(scheduler)
+        self.schedulers.append(scheduler)
         return scheduler
 
-    def _ran(self, event: Any) -> None:
+    def _on_job_executed(self, event: Any) -> None:
         self.runs.append((event.job_id, event.scheduled_run_time))
 
     def wait_until_empty(self) -> None:
@@ -97,43 +99,45 @@ class Fleet:
 
 
 @pytest.fixture
-def fleets() -> Iterator[Callable[[str], Fleet]]:
-    made: list[Fleet] = []
+def fleet_factory() -> Iterator[Callable[[str], SchedulerFleet]]:
+    fleets: list[SchedulerFleet] = []
     CALLS.clear()
-    GATE.clear()
-    yield lambda endpoint: made.append(Fleet(endpoint)) or made[-1]
-    GATE.set()
-    for fleet in made:
-        for scheduler in fleet.started:
+    UNBLOCK_JOBS.clear()
+    yield lambda endpoint: fleets.append(SchedulerFleet(endpoint)) or fleets[-1]
+    UNBLOCK_JOBS.set()
+    for fleet in fleets:
+        for scheduler in fleet.schedulers:
             assert scheduler._thread.is_alive()
             scheduler.shutdown()
         fleet.db.close()
 
 
 @pytest.fixture
-def fleet(fleets: Callable[[str], Fleet], store: Member) -> Fleet:
-    return fleets(store.endpoint)
+def fleet(fleet_factory: Callable[[str], SchedulerFleet], store: MemberProcess) -> SchedulerFleet:
+    return fleet_factory(store.endpoint)
 
 
-def now() -> datetime:
+def utc_now() -> datetime:
     return datetime.now(UTC)
 
 
 # --- running ------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("repeated", [[], ["*"]])
-def test_each_run_happens_once(fleet: Fleet, repeated: list[str]) -> None:
+@pytest.mark.parametrize("at_least_once", [[], ["*"]])
+def test_each_run_happens_once(fleet: SchedulerFleet, at_least_once: list[str]) -> None:
     """The jobs come from a paused scheduler, so only the watch can wake the others."""
     for _ in range(3):
-        fleet.start(at_least_once=repeated)
-    adder, first = fleet.start(paused=True), now()
+        fleet.start_scheduler(at_least_once=at_least_once)
+    adder, first = fleet.start_scheduler(paused=True), utc_now()
     times = [first + timedelta(seconds=n / 20) for n in range(10)]
     for name in ("a", "a/b", "ä %2F"):
         end = times[-1] + timedelta(seconds=0.02)
         trigger = IntervalTrigger(seconds=0.05, start_date=first, end_date=end)
-        adder.add_job(note, trigger, id=name, next_run_time=first)
-    adder.add_job(note, "interval", seconds=0.05, jitter=0.05, end_date=end, next_run_time=first)
+        adder.add_job(record_call, trigger, id=name, next_run_time=first)
+    adder.add_job(
+        record_call, "interval", seconds=0.05, jitter=0.05, end_date=end, next_run_time=first
+    )
     fleet.wait_until_empty()
     wait_for(lambda: len(fleet.runs) == len(CALLS), "events")
     assert len(set(fleet.runs)) == len(fleet.runs)
@@ -141,18 +145,20 @@ def test_each_run_happens_once(fleet: Fleet, repeated: list[str]) -> None:
         assert sum(job == name for job, _ in fleet.runs) == len(times)
 
 
-def test_asyncio_and_the_entry_point(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_asyncio_scheduler_loads_store_from_entry_point(
+    fleet: SchedulerFleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
     group = "apscheduler.jobstores"
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["entry-points"]
-    point = EntryPoint("kvorum", declared[group]["kvorum"], group)
-    monkeypatch.setitem(AsyncIOScheduler._jobstore_plugins, "kvorum", point)
+    entry_point = EntryPoint("kvorum", declared[group]["kvorum"], group)
+    monkeypatch.setitem(AsyncIOScheduler._jobstore_plugins, "kvorum", entry_point)
     monkeypatch.setenv("ETCDCTL_ENDPOINTS", f"etcd://{fleet.endpoint}/{fleet.prefix}")
 
     async def main() -> None:
         options = {"type": "kvorum", "allow": [__name__], "at_least_once": ["*"]}
         scheduler = AsyncIOScheduler(jobstores={"default": options})
         scheduler.start()
-        fleet.start(paused=True).add_job(note_later)
+        fleet.start_scheduler(paused=True).add_job(record_thread_async)
         await asyncio.to_thread(fleet.wait_until_empty)
         scheduler.shutdown()
         await asyncio.sleep(0)
@@ -161,115 +167,128 @@ def test_asyncio_and_the_entry_point(fleet: Fleet, monkeypatch: pytest.MonkeyPat
     assert [threading.current_thread()] == CALLS
 
 
-def test_max_instances_counts_all_schedulers(fleet: Fleet) -> None:
-    schedulers = [fleet.start() for _ in range(3)]
-    schedulers[0].add_job(hold, "interval", seconds=0.01, max_instances=2, coalesce=True)
+def test_max_instances_counts_all_schedulers(fleet: SchedulerFleet) -> None:
+    schedulers = [fleet.start_scheduler() for _ in range(3)]
+    schedulers[0].add_job(
+        record_and_block, "interval", seconds=0.01, max_instances=2, coalesce=True
+    )
     wait_for(lambda: len(CALLS) >= 2, "two runs")
-    schedulers[0].add_job(note, args=["later"], next_run_time=now() + timedelta(seconds=0.2))
+    schedulers[0].add_job(
+        record_call, args=["later"], next_run_time=utc_now() + timedelta(seconds=0.2)
+    )
     wait_for(lambda: "later" in CALLS, "another job")
     assert CALLS == [None, None, "later"]
-    GATE.set()
+    UNBLOCK_JOBS.set()
     wait_for(lambda: len(CALLS) > 3, "more runs")
 
 
-def test_late_runs(fleet: Fleet) -> None:
-    scheduler, missed = fleet.start(at_least_once=["*"]), []
+def test_overdue_runs_respect_coalesce_and_grace_time(fleet: SchedulerFleet) -> None:
+    scheduler, missed = fleet.start_scheduler(at_least_once=["*"]), []
     scheduler.add_listener(missed.append, events.EVENT_JOB_MISSED)
-    late = {"hours": 1, "next_run_time": now() - 2.5 * HOUR, "end_date": now()}
-    scheduler.add_job(note, "interval", ["each"], **late)
-    scheduler.add_job(note, "interval", ["one"], coalesce=True, **late)
-    scheduler.add_job(note, "interval", ["none"], misfire_grace_time=1, **late)
-    scheduler.add_job(note, "interval", ["ages"], coalesce=True, **late | {"hours": 1e-9})
+    late = {"hours": 1, "next_run_time": utc_now() - 2.5 * HOUR, "end_date": utc_now()}
+    scheduler.add_job(record_call, "interval", ["each"], **late)
+    scheduler.add_job(record_call, "interval", ["one"], coalesce=True, **late)
+    scheduler.add_job(record_call, "interval", ["none"], misfire_grace_time=1, **late)
+    scheduler.add_job(record_call, "interval", ["ages"], coalesce=True, **late | {"hours": 1e-9})
     fleet.wait_until_empty()
     assert sorted(CALLS) == ["ages", "each", "each", "each", "one"]
     wait_for(lambda: len(missed) == 3, "events for the missed runs")
 
 
-def test_a_listener_removes_a_job_while_it_is_submitted(fleet: Fleet) -> None:
-    scheduler = fleet.start()
+def test_listener_can_remove_job_during_submission(fleet: SchedulerFleet) -> None:
+    scheduler = fleet.start_scheduler()
     scheduler.add_executor(DebugExecutor(), "inline")
     scheduler.add_listener(lambda e: scheduler.remove_job(e.job_id), events.EVENT_JOB_EXECUTED)
-    scheduler.add_job(note, "interval", hours=1, next_run_time=now(), executor="inline")
+    scheduler.add_job(record_call, "interval", hours=1, next_run_time=utc_now(), executor="inline")
     fleet.wait_until_empty()
     assert CALLS == [None]
 
 
-def test_a_shutdown_during_the_last_run(fleet: Fleet) -> None:
+def test_shutdown_during_last_run_still_removes_job(fleet: SchedulerFleet) -> None:
     """Once it is stopping, a scheduler raises an error if it tries to remove a finished job."""
 
-    def stop() -> None:
+    def mark_stopped() -> None:
         scheduler.state = STATE_STOPPED
         scheduler.wakeup()
 
-    scheduler, removed = fleet.start(paused=True), []
+    scheduler, removed = fleet.start_scheduler(paused=True), []
     scheduler.add_listener(removed.append, events.EVENT_JOB_REMOVED)
     scheduler.add_executor(DebugExecutor(), "inline")
-    scheduler.add_job(note, id="a", executor="inline")
-    scheduler.add_listener(lambda _: stop(), events.EVENT_JOB_EXECUTED)
+    scheduler.add_job(record_call, id="a", executor="inline")
+    scheduler.add_listener(lambda _: mark_stopped(), events.EVENT_JOB_EXECUTED)
     scheduler.resume()
     scheduler._thread.join(20)
     scheduler.state = STATE_RUNNING
-    fleet.started.pop().shutdown()
+    fleet.schedulers.pop().shutdown()
     assert [event.job_id for event in removed] == ["a"]
 
 
 # --- changes ------------------------------------------------------------------------------------
 
 
-def test_a_restart_keeps_the_schedule(fleet: Fleet) -> None:
-    def add(text: str, hours: int = 1) -> Any:
-        scheduler = fleet.start(paused=True)
-        scheduler.add_job(note, "interval", [text], hours=hours, id="a", replace_existing=True)
+def test_restart_keeps_schedule(fleet: SchedulerFleet) -> None:
+    def restart_and_add_job(text: str, hours: int = 1) -> Any:
+        scheduler = fleet.start_scheduler(paused=True)
+        scheduler.add_job(
+            record_call, "interval", [text], hours=hours, id="a", replace_existing=True
+        )
         return scheduler.get_job("a")
 
-    first, second = add("old"), add("new")
+    first, second = restart_and_add_job("old"), restart_and_add_job("new")
     assert (second.next_run_time, second.args) == (first.next_run_time, ["new"])
-    assert add("new", 2).next_run_time > first.next_run_time + HOUR
+    assert restart_and_add_job("new", 2).next_run_time > first.next_run_time + HOUR
     first.pause()
-    assert add("new", 2).next_run_time is None
+    assert restart_and_add_job("new", 2).next_run_time is None
     with pytest.raises(ConflictingIdError):
-        fleet.started[0].add_job(note, id="a")
+        fleet.schedulers[0].add_job(record_call, id="a")
     first.remove()
     with pytest.raises(JobLookupError):
         first.remove()
 
 
-def test_a_restart_applies_a_new_start_date(fleet: Fleet) -> None:
-    scheduler = fleet.start(paused=True)
+def test_restart_applies_new_start_date(fleet: SchedulerFleet) -> None:
+    scheduler = fleet.start_scheduler(paused=True)
     for year in (2998, 2999):
         start = f"{year}-01-01"
-        scheduler.add_job(note, "interval", days=1, start_date=start, id="a", replace_existing=True)
+        scheduler.add_job(
+            record_call, "interval", days=1, start_date=start, id="a", replace_existing=True
+        )
         assert scheduler.get_job("a").next_run_time.year == year
 
 
-def test_a_client_instead_of_a_url(fleet: Fleet) -> None:
+def test_store_accepts_client_instead_of_url(fleet: SchedulerFleet) -> None:
     with Client(fleet.endpoint) as db, db.lock(f"{fleet.prefix}-lock") as lock:
         store = KvorumJobStore(db.namespace(fleet.prefix), allow=[__name__])
         scheduler = BackgroundScheduler(jobstores={"default": store})
         scheduler.start()
-        fleet.start(paused=True).add_job(note)
+        fleet.start_scheduler(paused=True).add_job(record_call)
         wait_for(lambda: bool(CALLS), "a run")
         scheduler.shutdown()
         assert db.get(lock.key)
 
 
-def test_a_change_undoes_no_other(fleet: Fleet) -> None:
-    one, other = fleet.start(paused=True, zone="Asia/Tokyo"), fleet.start(paused=True)
-    other.add_job(note, "interval", hours=1, id="a")
-    job = one.get_job("a")
+def test_job_update_preserves_concurrent_update(fleet: SchedulerFleet) -> None:
+    scheduler, other = (
+        fleet.start_scheduler(paused=True, zone="Asia/Tokyo"),
+        fleet.start_scheduler(paused=True),
+    )
+    other.add_job(record_call, "interval", hours=1, id="a")
+    job = scheduler.get_job("a")
     other.modify_job("a", args=["new"], next_run_time=None)
     job._modify(name="renamed")
-    one._lookup_jobstore("default").update_job(job)
+    scheduler._lookup_jobstore("default").update_job(job)
     job = other.get_job("a")
     assert (job.name, job.args, job.next_run_time) == ("renamed", ["new"], None)
 
 
-def test_a_change_undoes_no_claim(fleet: Fleet) -> None:
-    scheduler, due = fleet.start(), now()
-    scheduler.add_job(note, "interval", hours=1, id="a", next_run_time=due)
+def test_job_update_does_not_repeat_claimed_run(fleet: SchedulerFleet) -> None:
+    scheduler, due = fleet.start_scheduler(), utc_now()
+    scheduler.add_job(record_call, "interval", hours=1, id="a", next_run_time=due)
     wait_for(lambda: bool(CALLS), "a run")
     scheduler.pause()
-    scheduler.add_job(note, "interval", hours=2, id="a", next_run_time=due, replace_existing=True)
+    scheduler.add_job(
+        record_call, "interval", hours=2, id="a", next_run_time=due, replace_existing=True
+    )
     assert scheduler.get_job("a").next_run_time == due + 2 * HOUR
 
 
@@ -288,34 +307,37 @@ TRIGGERS = [
 ]
 
 
-def test_triggers_survive(fleet: Fleet) -> None:
-    def times(trigger: Any) -> list[float]:
-        found, last = [], None
+def test_triggers_survive_serialization(fleet: SchedulerFleet) -> None:
+    def list_fire_times(trigger: Any) -> list[float]:
+        timestamps, last = [], None
         start = datetime(2030, 10, 25, tzinfo=UTC)  # just before daylight saving time ends
-        while len(found) < 9 and (last := trigger.get_next_fire_time(last, last or start)):
-            found.append(last.timestamp())
-        return found
+        while len(timestamps) < 9 and (last := trigger.get_next_fire_time(last, last or start)):
+            timestamps.append(last.timestamp())
+        return timestamps
 
-    one, other = fleet.start(paused=True), fleet.start(paused=True, zone="America/Lima")
+    scheduler, other = (
+        fleet.start_scheduler(paused=True),
+        fleet.start_scheduler(paused=True, zone="America/Lima"),
+    )
     for trigger in TRIGGERS:
-        job = one.add_job(note, trigger, kwargs={"what": {"a": [1, None]}})
-        read = other.get_job(job.id)
-        assert times(read.trigger) == times(trigger)
-        assert (read.next_run_time, read.kwargs) == (job.next_run_time, job.kwargs)
+        job = scheduler.add_job(record_call, trigger, kwargs={"what": {"a": [1, None]}})
+        loaded = other.get_job(job.id)
+        assert list_fire_times(loaded.trigger) == list_fire_times(trigger)
+        assert (loaded.next_run_time, loaded.kwargs) == (job.next_run_time, job.kwargs)
     for trigger in (CronTrigger(day=1, jitter=7), OrTrigger(TRIGGERS[:2], jitter=7)):
-        assert other.get_job(one.add_job(note, trigger).id).trigger.jitter == 7
+        assert other.get_job(scheduler.add_job(record_call, trigger).id).trigger.jitter == 7
 
 
-def test_what_cannot_be_stored(fleet: Fleet) -> None:
-    class Own(DateTrigger):
+def test_unstorable_jobs_are_rejected(fleet: SchedulerFleet) -> None:
+    class CustomTrigger(DateTrigger):
         pass
 
-    scheduler = fleet.start()
-    for value in (now(), b"", {1: 2}, (1, 2), float("nan"), object()):
+    scheduler = fleet.start_scheduler()
+    for value in (utc_now(), b"", {1: 2}, (1, 2), float("nan"), object()):
         with pytest.raises(TypeError, match="the arguments of job 'a' are not JSON"):
-            scheduler.add_job(note, args=[value], id="a")
+            scheduler.add_job(record_call, args=[value], id="a")
     with pytest.raises(TypeError, match="APScheduler's own triggers"):
-        scheduler.add_job(note, Own())
+        scheduler.add_job(record_call, CustomTrigger())
     with pytest.raises(ValueError, match="getpid is not allowed"):
         scheduler.add_job(os.getpid)
     with pytest.raises(TypeError, match="must be lists"):
@@ -323,8 +345,10 @@ def test_what_cannot_be_stored(fleet: Fleet) -> None:
     assert not fleet.db.count()
 
 
-def test_hostile_values(fleet: Fleet, caplog: pytest.LogCaptureFixture) -> None:
-    fleet.start(paused=True).add_job(note, args=["true"], id="good")
+def test_malicious_stored_jobs_are_skipped(
+    fleet: SchedulerFleet, caplog: pytest.LogCaptureFixture
+) -> None:
+    fleet.start_scheduler(paused=True).add_job(record_call, args=["true"], id="good")
     good = fleet.db.get("jobs/good", default="").json()
     paths = ("os.system", "system", "wait_for", "Fleet", "CALLS.append", "note.__call__", "")
     refs = ["os:system", "this:s", __name__, *(f"{__name__}:{path}" for path in paths)]
@@ -338,23 +362,28 @@ def test_hostile_values(fleet: Fleet, caplog: pytest.LogCaptureFixture) -> None:
         {"max_instances": "1"},
         {"executor": "elsewhere"},
     ]
-    values = [b"\x80\x04.", b"[]", b"[" * 100_000, *(json.dumps(good | one) for one in changes)]
+    values = [
+        b"\x80\x04.",
+        b"[]",
+        b"[" * 100_000,
+        *(json.dumps(good | change) for change in changes),
+    ]
     fleet.db.put_many((f"jobs/{n}", value) for n, value in enumerate(values))
     fleet.db.put("runs/a/1", json.dumps(good | {"times": []}))
-    scheduler = fleet.start()
+    scheduler = fleet.start_scheduler()
     wait_for(lambda: caplog.text.count("skipping") > len(values) and bool(CALLS), "reports")
-    scheduler.add_job(note, args=["repaired"], id="0", replace_existing=True)
+    scheduler.add_job(record_call, args=["repaired"], id="0", replace_existing=True)
     wait_for(lambda: fleet.db.count() == len(values), "the repaired job's run")
     assert CALLS == ["true", "repaired"]
     assert caplog.text.count("is not allowed") == len(refs)
     assert "this" not in sys.modules
 
 
-def test_single_functions_can_be_allowed(fleet: Fleet) -> None:
-    scheduler = fleet.start(allow=[f"{__name__}:note"])
-    scheduler.add_job(note)
+def test_single_functions_can_be_allowed(fleet: SchedulerFleet) -> None:
+    scheduler = fleet.start_scheduler(allow=[f"{__name__}:note"])
+    scheduler.add_job(record_call)
     with pytest.raises(ValueError, match="hold is not allowed"):
-        scheduler.add_job(hold)
+        scheduler.add_job(record_and_block)
     wait_for(lambda: bool(CALLS), "a run")
 
 
@@ -362,73 +391,82 @@ def test_single_functions_can_be_allowed(fleet: Fleet) -> None:
 
 
 @pytest.mark.slow
-def test_runs_of_an_isolated_scheduler(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Session, "_meet", lambda *_: ())  # or it would bypass the broken route
-    with RoughWay(int(fleet.endpoint.rpartition(":")[2]), 0) as way:
-        cut = fleet.start(endpoint=f"127.0.0.1:{way.port}", timeout=1, ttl=2, at_least_once=["r*"])
+def test_isolated_scheduler_at_least_once_runs_are_taken_over(
+    fleet: SchedulerFleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        Session, "_discover_endpoints", lambda *_: ()
+    )  # or it would bypass the broken route
+    with FlakyProxy(int(fleet.endpoint.rpartition(":")[2]), 0) as proxy:
+        isolated = fleet.start_scheduler(
+            endpoint=f"127.0.0.1:{proxy.port}", timeout=1, ttl=2, at_least_once=["r*"]
+        )
         for name in ("repeated", "single", "removed"):
-            cut.add_job(hold, args=[name], id=name, misfire_grace_time=1)
+            isolated.add_job(record_and_block, args=[name], id=name, misfire_grace_time=1)
         wait_for(lambda: len(CALLS) == 3, "runs")
-        fleet.start().remove_job("removed")
-        way.is_down = True
+        fleet.start_scheduler().remove_job("removed")
+        proxy.is_down = True
         wait_for(lambda: len(CALLS) > 3, "a repetition")
-        GATE.set()
+        UNBLOCK_JOBS.set()
         fleet.wait_until_empty()
         assert CALLS[3:] == ["repeated"]
-        way.smooth()
-        fleet.started[1].pause()
-        fleet.started[1].add_job(note, args=["back"])
+        proxy.clear_faults()
+        fleet.schedulers[1].pause()
+        fleet.schedulers[1].add_job(record_call, args=["back"])
         wait_for(lambda: "back" in CALLS, "a run with a new lease")
-        fleet.started.remove(cut)
-        cut.shutdown()
+        fleet.schedulers.remove(isolated)
+        isolated.shutdown()
 
 
 @pytest.mark.parametrize("arrives", [True, False])
-def test_a_claim_without_a_response(fleet: Fleet, arrives: bool) -> None:
-    scheduler = fleet.start(paused=True)
-    scheduler.add_job(note)
+def test_claim_with_unknown_outcome_runs_job_once(fleet: SchedulerFleet, arrives: bool) -> None:
+    scheduler = fleet.start_scheduler(paused=True)
+    scheduler.add_job(record_call)
     db = scheduler._lookup_jobstore("default")._db
 
-    def unanswered(*steps: Any, **options: Any) -> None:
+    def commit_without_response(*steps: Any, **options: Any) -> None:
         del db.commit
         if arrives:
             db.commit(*steps, **options)
         raise OutcomeUnknown("no response")
 
-    db.commit = unanswered
+    db.commit = commit_without_response
     scheduler.resume()
     fleet.wait_until_empty()
     assert CALLS == [None]
 
 
-def test_a_run_that_the_executor_loses_is_repeated(fleet: Fleet) -> None:
-    class Failing(ThreadPoolExecutor):
+def test_run_lost_by_executor_is_repeated(fleet: SchedulerFleet) -> None:
+    class FailOnceExecutor(ThreadPoolExecutor):
         def _do_submit_job(self, *_: object) -> None:
             self.__class__ = ThreadPoolExecutor
             raise RuntimeError("can't start new thread")
 
-    scheduler = fleet.start(at_least_once=["*"])
-    scheduler.add_executor(Failing(), "failing")
-    scheduler.add_job(note, executor="failing")
+    scheduler = fleet.start_scheduler(at_least_once=["*"])
+    scheduler.add_executor(FailOnceExecutor(), "failing")
+    scheduler.add_job(record_call, executor="failing")
     fleet.wait_until_empty()
     assert CALLS == [None]
 
 
 @pytest.mark.parametrize(
-    ("repeated", "is_own_error", "calls"), [([], False, 2), (["*"], False, 4), (["*"], True, 2)]
+    ("at_least_once", "is_own_error", "calls"),
+    [([], False, 2), (["*"], False, 4), (["*"], True, 2)],
 )
 @pytest.mark.slow
-def test_a_cancelled_run_has_not_finished(
-    fleet: Fleet, repeated: list[str], is_own_error: bool, calls: int
+def test_canceled_run_does_not_count_as_finished(
+    fleet: SchedulerFleet, at_least_once: list[str], is_own_error: bool, calls: int
 ) -> None:
     """Two runs are claimed together, and the second one succeeds."""
 
     async def main() -> None:
-        scheduler = AsyncIOScheduler(jobstores={"default": fleet.store(at_least_once=repeated)})
+        scheduler = AsyncIOScheduler(
+            jobstores={"default": fleet.create_job_store(at_least_once=at_least_once)}
+        )
         scheduler.start()
-        late = {"hours": 1, "next_run_time": now() - 1.5 * HOUR, "end_date": now()}
+        late = {"hours": 1, "next_run_time": utc_now() - 1.5 * HOUR, "end_date": utc_now()}
         scheduler.add_job(
-            cancel_the_first_time,
+            cancel_first_run,
             "interval",
             [is_own_error],
             misfire_grace_time=None,
@@ -443,34 +481,38 @@ def test_a_cancelled_run_has_not_finished(
     assert len(CALLS) == calls
 
 
-def test_a_scheduler_whose_workers_hang_claims_nothing(fleet: Fleet) -> None:
-    stuck = fleet.start(paused=True)
+def test_scheduler_with_hung_workers_claims_no_jobs(fleet: SchedulerFleet) -> None:
+    stuck = fleet.start_scheduler(paused=True)
     stuck.remove_executor("default")
     stuck.add_executor(ThreadPoolExecutor(1))
-    stuck.add_job(hold, args=["hangs"])
-    stuck.add_job(note, args=["waits"], id="waits")
+    stuck.add_job(record_and_block, args=["hangs"])
+    stuck.add_job(record_call, args=["waits"], id="waits")
     stuck.resume()
     wait_for(lambda: bool(CALLS), "a run")
     assert stuck.get_job("waits")
-    fleet.start()
+    fleet.start_scheduler()
     wait_for(lambda: CALLS == ["hangs", "waits"], "a run on the other scheduler")
 
 
 @pytest.mark.slow
-def test_an_outage(
-    fleets: Callable[[str], Fleet], kvorum_factory: Factory, caplog: pytest.LogCaptureFixture
+def test_run_that_ends_during_outage_is_not_repeated(
+    fleet_factory: Callable[[str], SchedulerFleet],
+    kvorum_factory: Factory,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     """The run ends while the server is down. It is recorded afterwards, and not repeated."""
     with kvorum_factory.member() as member:
-        fleet = fleets(member.endpoint)
-        scheduler = fleet.start(timeout=1, at_least_once=["*"])
-        scheduler.add_job(hold, args=["before"])
+        fleet = fleet_factory(member.endpoint)
+        scheduler = fleet.start_scheduler(timeout=1, at_least_once=["*"])
+        scheduler.add_job(record_and_block, args=["before"])
         wait_for(lambda: bool(CALLS), "a run")
-        scheduler.add_job(note, args=["during"], next_run_time=now() + timedelta(seconds=0.5))
+        scheduler.add_job(
+            record_call, args=["during"], next_run_time=utc_now() + timedelta(seconds=0.5)
+        )
         member.kill()
-        GATE.set()
+        UNBLOCK_JOBS.set()
         wait_for(lambda: "cannot claim jobs" in caplog.text, "a warning")
         member.restart()
         fleet.wait_until_empty()
         assert CALLS == ["before", "during"]
-        fleet.started.pop().shutdown()
+        fleet.schedulers.pop().shutdown()

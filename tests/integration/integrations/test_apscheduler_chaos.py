@@ -17,26 +17,26 @@ from pathlib import Path
 import pytest
 
 from kvorum import Client
-from tests.harness.cluster import leader_of, start_cluster
-from tests.harness.member import Member, MemberFactory
-from tests.harness.rough_way import RoughWay
+from tests.harness.cluster import start_cluster, wait_for_leader
+from tests.harness.member import MemberFactory, MemberProcess
+from tests.harness.rough_way import FlakyProxy
 from tests.harness.wait import wait_for
 
-JOBS, SECONDS = 50, 200
+JOBS_PER_MODE, DURATION_SECONDS = 50, 200
 """Each mode has this many jobs, and each job is due once per second."""
-FAULT = 5
+FAULT_SECONDS = 5
 """Seconds that a pause or an isolation lasts: longer than the schedulers' leases."""
 
 pytestmark = pytest.mark.etcd
 
 
-class Program:
+class SchedulerProcess:
     """A scheduler's process, with its own routes to the servers."""
 
-    def __init__(self, kind: str, ways: list[RoughWay], log: Path) -> None:
-        url = f"etcd://{','.join(f'127.0.0.1:{way.port}' for way in ways)}/?timeout=3"
+    def __init__(self, kind: str, proxies: list[FlakyProxy], log: Path) -> None:
+        url = f"etcd://{','.join(f'127.0.0.1:{proxy.port}' for proxy in proxies)}/?timeout=3"
         self.command = [sys.executable, Path(__file__).with_name("scheduling.py"), kind, url, log]
-        self.ways = ways
+        self.proxies = proxies
         self.process = subprocess.Popen(self.command)
 
     def stop(self) -> None:
@@ -47,84 +47,96 @@ class Program:
         assert self.process.poll() is None
         self.stop()
         self.process = subprocess.Popen(self.command)
-        time.sleep(FAULT)
+        time.sleep(FAULT_SECONDS)
 
     def pause(self) -> None:
         self.process.send_signal(signal.SIGSTOP)
-        time.sleep(FAULT)
+        time.sleep(FAULT_SECONDS)
         self.process.send_signal(signal.SIGCONT)
 
     def isolate(self) -> None:
         """Requests that are under way still arrive, but their responses are lost."""
-        for way in self.ways:
-            way.is_down = True
-        time.sleep(FAULT)
-        for way in self.ways:
-            way.smooth()
+        for proxy in self.proxies:
+            proxy.is_down = True
+        time.sleep(FAULT_SECONDS)
+        for proxy in self.proxies:
+            proxy.clear_faults()
 
 
-def add_jobs(db: Client, first: int) -> None:
-    def iso(seconds: float) -> str:
+def add_jobs(db: Client, start_time: int) -> None:
+    def format_iso_time(seconds: float) -> str:
         return datetime.fromtimestamp(seconds, UTC).isoformat()
 
-    trigger = {"type": "interval", "seconds": 1, "end_date": iso(first + SECONDS - 0.5)}
+    trigger = {
+        "type": "interval",
+        "seconds": 1,
+        "end_date": format_iso_time(start_time + DURATION_SECONDS - 0.5),
+    }
     job = {"func": "__main__:work", "args": [], "kwargs": {}, "name": "work", "trigger": trigger}
     job |= {"executor": "default", "misfire_grace_time": None, "coalesce": False}
-    for mode, n in product(("most", "least"), range(JOBS)):
-        due = iso(first + 0.98 * n / JOBS - 0.49)
+    for mode, n in product(("most", "least"), range(JOBS_PER_MODE)):
+        due = format_iso_time(start_time + 0.98 * n / JOBS_PER_MODE - 0.49)
         db.put(f"jobs/{mode}{n}", json.dumps(job | {"max_instances": 1, "next_run_time": due}))
 
 
-def kill_leader(members: list[Member]) -> None:
-    member = leader_of(members)
+def kill_leader(members: list[MemberProcess]) -> None:
+    member = wait_for_leader(members)
     member.kill()
-    time.sleep(FAULT)
+    time.sleep(FAULT_SECONDS)
     member.start()
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("server", ["kvorum", "new_etcd"])
-def test_ten_thousand_runs(
+def test_run_guarantees_hold_under_faults(
     server: str,
-    store_factory: MemberFactory,
+    shared_server_factory: MemberFactory,
     tmp_path: Path,
     request: pytest.FixtureRequest,
 ) -> None:
-    members = [store_factory(request.getfixturevalue(server), name=name) for name in "abc"]
+    members = [shared_server_factory(request.getfixturevalue(server), name=name) for name in "abc"]
     (log := tmp_path / "runs").touch()
     faults: Counter[str] = Counter()
     with ExitStack() as stack:
         start_cluster(members)
         for member in members:
             stack.callback(member.kill)
-        db = stack.enter_context(Client([one.endpoint for one in members], timeout=30))
+        db = stack.enter_context(Client([member.endpoint for member in members], timeout=30))
         db = db.namespace("apscheduler/")
-        programs = []
+        schedulers = []
         for kind in ("background", "blocking", "asyncio"):
-            ports = (int(one.endpoint.rpartition(":")[2]) for one in members)
-            programs.append(
-                Program(kind, [stack.enter_context(RoughWay(p, 0)) for p in ports], log)
+            ports = (int(member.endpoint.rpartition(":")[2]) for member in members)
+            schedulers.append(
+                SchedulerProcess(kind, [stack.enter_context(FlakyProxy(p, 0)) for p in ports], log)
             )
-            stack.callback(programs[-1].stop)
-        add_jobs(db, first := int(time.time()) + 5)
-        plan = zip(cycle(("kill", "pause", "isolate", "server")), cycle(programs))
-        while time.time() < first + SECONDS:
+            stack.callback(schedulers[-1].stop)
+        add_jobs(db, start_time := int(time.time()) + 5)
+        plan = zip(cycle(("kill", "pause", "isolate", "server")), cycle(schedulers))
+        while time.time() < start_time + DURATION_SECONDS:
             time.sleep(2)
-            fault, program = next(plan)
-            kill_leader(members) if fault == "server" else getattr(program, fault)()
+            fault, scheduler = next(plan)
+            kill_leader(members) if fault == "server" else getattr(scheduler, fault)()
             faults[fault] += 1
-        wait_for(lambda: not db.count(), "end of all jobs and runs", timeout=90, every=0.5)
-        assert [program.process.poll() for program in programs] == [None] * 3
+        wait_for(lambda: not db.count(), "end of all jobs and runs", timeout=90, interval=0.5)
+        assert [scheduler.process.poll() for scheduler in schedulers] == [None] * 3
     lines = Counter(log.read_text().splitlines())
-    found = {}
+    results = {}
     for mode in ("most", "least"):
-        runs = [f"{mode}{n} {first + second}" for n in range(JOBS) for second in range(SECONDS)]
-        found[mode] = {
+        runs = [
+            f"{mode}{n} {start_time + second}"
+            for n in range(JOBS_PER_MODE)
+            for second in range(DURATION_SECONDS)
+        ]
+        results[mode] = {
             "scheduled": len(runs),
             "doubled": sum(lines[f"start {run}"] > 1 for run in runs),
             "missing": sum(not lines[f"end {run}"] for run in runs),
         }
-    print(f"\n{server}: {found}, faults: {dict(faults)}")
-    assert found["most"]["doubled"] == found["least"]["missing"] == 0
+    print(f"\n{server}: {results}, faults: {dict(faults)}")
+    assert results["most"]["doubled"] == results["least"]["missing"] == 0
     # The faults must have hit some runs. How many depends on how far the schedulers fall behind.
-    assert 0 < found["most"]["missing"] + found["least"]["doubled"] < JOBS * SECONDS / 2
+    assert (
+        0
+        < results["most"]["missing"] + results["least"]["doubled"]
+        < JOBS_PER_MODE * DURATION_SECONDS / 2
+    )

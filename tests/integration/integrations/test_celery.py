@@ -22,31 +22,31 @@ from celery.exceptions import Reject
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule, solar
 
 from kvorum import AsyncClient, Client, OutcomeUnknown
-from kvorum.integrations.celery import Entries, Once, Scheduler, _Plan
-from tests.harness.member import Member
+from kvorum.integrations.celery import Entries, Once, Scheduler, _RunPlan
+from tests.harness.member import MemberProcess
 from tests.harness.ports import free_port
 from tests.harness.wait import wait_for
 
 # --- due times ----------------------------------------------------------------------------------
 
 
-def plan(rule: Any, zone: str = "UTC", **options: Any) -> _Plan:
+def make_plan(rule: Any, zone: str = "UTC", **options: Any) -> _RunPlan:
     app = Celery(set_as_current=False)
     app.conf.timezone = zone
-    return _Plan(beat.ScheduleEntry("a", "task", schedule=rule, options=options, app=app))
+    return _RunPlan(beat.ScheduleEntry("a", "task", schedule=rule, options=options, app=app))
 
 
-def ms(text: str) -> int:
+def parse_time_ms(text: str) -> int:
     return round(datetime.fromisoformat(text).timestamp() * 1000)
 
 
-def following(made: _Plan, start: str, count: int) -> str:
-    moments = [ms(start)]
-    made.last = moments[0]
+def format_next_due_times(plan: _RunPlan, start: str, count: int) -> str:
+    timestamps = [parse_time_ms(start)]
+    plan.last_run_at = timestamps[0]
     for _ in range(count):
-        moments.append(made.after(moments[-1]))
+        timestamps.append(plan.next_due_after(timestamps[-1]))
     return " ".join(
-        f"{datetime.fromtimestamp(m / 1000, made.zone):%d/%H:%M%z}" for m in moments[1:]
+        f"{datetime.fromtimestamp(m / 1000, plan.zone):%d/%H:%M%z}" for m in timestamps[1:]
     )
 
 
@@ -66,8 +66,11 @@ SPRING, AUTUMN = "2026-03-29T01:15+01:00", "2026-10-25T01:45+02:00"
         (schedule(3600, relative=True), "2026-06-01T01:45+02:00", "01/02:00+0200 01/03:00+0200"),
     ],
 )
-def test_due_times_when_the_clocks_change(rule: Any, start: str, expected: str) -> None:
-    assert following(plan(rule, "Europe/Berlin"), start, len(expected.split())) == expected
+def test_due_times_follow_daylight_saving_changes(rule: Any, start: str, expected: str) -> None:
+    assert (
+        format_next_due_times(make_plan(rule, "Europe/Berlin"), start, len(expected.split()))
+        == expected
+    )
 
 
 @pytest.mark.parametrize(
@@ -79,25 +82,25 @@ def test_due_times_when_the_clocks_change(rule: Any, start: str, expected: str) 
         ("Antarctica/Troll", "2026-10-24T00:00Z"),  # by two hours
     ],
 )
-def test_crontabs_match_a_scan_of_every_minute(zone: str, start: str) -> None:
+def test_crontab_due_times_match_brute_force_scan(zone: str, start: str) -> None:
     """Wherever the search starts, it finds the same due times."""
-    minutes = range(ms(start), ms(start) + 3 * 86_400_000, 60_000)
+    minutes = range(parse_time_ms(start), parse_time_ms(start) + 3 * 86_400_000, 60_000)
     for cron in crontab("*/20"), crontab("10,40", "0-2,23"), crontab(45, "*", "sun,mon"):
-        made, due = plan(cron, timezone=zone), []
-        for moment in minutes:
-            wall = datetime.fromtimestamp(moment / 1000, ZoneInfo(zone))
-            fits = wall.minute in cron.minute and wall.hour in cron.hour
-            once = not wall.fold or len(cron.hour) == 24
-            if fits and once and wall.isoweekday() % 7 in cron.day_of_week:
-                due.append(moment)
+        plan, due = make_plan(cron, timezone=zone), []
+        for timestamp in minutes:
+            local_time = datetime.fromtimestamp(timestamp / 1000, ZoneInfo(zone))
+            matches = local_time.minute in cron.minute and local_time.hour in cron.hour
+            is_not_repeat = not local_time.fold or len(cron.hour) == 24
+            if matches and is_not_repeat and local_time.isoweekday() % 7 in cron.day_of_week:
+                due.append(timestamp)
         assert len(due) > 10
-        for one, other in pairwise(due):
-            assert made.after(one) == made.after(other - 1) == other
+        for previous, current in pairwise(due):
+            assert plan.next_due_after(previous) == plan.next_due_after(current - 1) == current
 
 
 def test_solar_events_do_not_depend_on_the_clock() -> None:
-    noon = plan(solar("solar_noon", 51.48, 0))
-    assert following(noon, "2001-01-01T00:00Z", 2) == "01/12:03+0000 02/12:04+0000"
+    noon = make_plan(solar("solar_noon", 51.48, 0))
+    assert format_next_due_times(noon, "2001-01-01T00:00Z", 2) == "01/12:03+0000 02/12:04+0000"
 
 
 @pytest.mark.parametrize("rule", [600, crontab("*/10")])
@@ -110,28 +113,30 @@ def test_solar_events_do_not_depend_on_the_clock() -> None:
         ({"at_least_once": True, "catch_up": 10**9}, "2016-01-01T00:10Z"),
     ],
 )
-def test_the_first_run_after_ten_years(rule: Any, options: dict[str, Any], expected: str) -> None:
-    made = plan(rule, **options)
-    made.last = ms("2016-01-01T00:00Z")
-    assert made.due(ms("2026-06-01T12:07Z")) == ms(expected)
+def test_first_run_after_long_downtime_respects_catch_up(
+    rule: Any, options: dict[str, Any], expected: str
+) -> None:
+    plan = make_plan(rule, **options)
+    plan.last_run_at = parse_time_ms("2016-01-01T00:00Z")
+    assert plan.select_due_time(parse_time_ms("2026-06-01T12:07Z")) == parse_time_ms(expected)
 
 
 # --- schedulers ---------------------------------------------------------------------------------
 
 
-class Site:
+class BeatHarness:
     """Schedulers that share a prefix and a queue."""
 
-    def __init__(self, stack: ExitStack, store: Member) -> None:
+    def __init__(self, stack: ExitStack, store: MemberProcess) -> None:
         self.stack, self.name = stack, str(uuid4())
         self.url = f"etcd://{store.endpoint}/{self.name}/?timeout=30"
         self.db = stack.enter_context(Client(self.url)).namespace("celery/beat/")
-        self.entries = stack.enter_context(closing(Entries(self.app())))
-        broker = stack.enter_context(self.app().connection_for_read())
+        self.entries = stack.enter_context(closing(Entries(self.create_app())))
+        broker = stack.enter_context(self.create_app().connection_for_read())
         self._queue = stack.enter_context(broker.SimpleQueue(self.name, no_ack=True))
         self._messages: list[Any] = []
 
-    def app(self, broker: str = "memory://", **entries: dict[str, Any]) -> Celery:
+    def create_app(self, broker: str = "memory://", **entries: dict[str, Any]) -> Celery:
         """With settings as Django has them."""
         app = Celery(set_as_current=False, broker=broker)
         settings = SimpleNamespace(CELERY_KVORUM_URL=self.url, CELERY_BEAT_SCHEDULE=entries)
@@ -139,91 +144,103 @@ class Site:
         app.conf.task_default_queue = self.name
         return app
 
-    def beat(self, app: Celery) -> Scheduler:
-        made = self.stack.enter_context(
+    def start_beat(self, app: Celery) -> Scheduler:
+        scheduler = self.stack.enter_context(
             closing(beat.Service(app, scheduler_cls="kvorum").scheduler)
         )
-        made.tick()
-        return made
+        scheduler.tick()
+        return scheduler
 
-    def sent(self, task: str) -> list[Any]:
+    def get_sent_messages(self, task: str) -> list[Any]:
         while self._queue.qsize():
             self._messages.append(self._queue.get_nowait())
         return [message for message in self._messages if message.headers["task"] == task]
 
-    def wait(self, task: str, more: int = 2) -> None:
-        count = len(self.sent(task)) + more
-        wait_for(lambda: len(self.sent(task)) >= count, task)
+    def wait_for_runs(self, task: str, more: int = 2) -> None:
+        count = len(self.get_sent_messages(task)) + more
+        wait_for(lambda: len(self.get_sent_messages(task)) >= count, task)
 
-    def gaps(self, task: str) -> set[int]:
-        return {b - a for a, b in pairwise(ms(m.headers["due"]) for m in self.sent(task))}
+    def get_run_intervals(self, task: str) -> set[int]:
+        return {
+            b - a
+            for a, b in pairwise(
+                parse_time_ms(m.headers["due"]) for m in self.get_sent_messages(task)
+            )
+        }
 
     def assert_stopped(self, task: str) -> None:
         """The entry ``clock`` tells how much time has passed."""
-        self.wait("clock")
-        count = len(self.sent(task))
-        self.wait("clock", 4)
-        assert len(self.sent(task)) == count
+        self.wait_for_runs("clock")
+        count = len(self.get_sent_messages(task))
+        self.wait_for_runs("clock", 4)
+        assert len(self.get_sent_messages(task)) == count
 
 
 @pytest.fixture
-def site(store: Member) -> Iterator[Site]:
+def harness(store: MemberProcess) -> Iterator[BeatHarness]:
     with ExitStack() as stack:
-        yield Site(stack, store)
+        yield BeatHarness(stack, store)
 
 
-def often(task: str, **options: Any) -> dict[str, Any]:
+def make_frequent_entry(task: str, **options: Any) -> dict[str, Any]:
     return {"task": task, "schedule": 0.05, "options": {"catch_up": 600} | options}
 
 
 @pytest.mark.slow
-def test_entries_change_while_it_runs(site: Site) -> None:
-    site.beat(site.app(clock=often("clock"), fixed=often("fixed")))
-    site.wait("clock")
-    site.entries["a/b"] = often("new", priority=3) | {"args": [1], "kwargs": {"to": "ada"}}
-    site.wait("new")
-    assert site.sent("new")[0].payload[:2] == [[1], {"to": "ada"}]
-    assert site.sent("new")[0].properties["priority"] == 3
-    site.entries["a/b"] |= {"task": "changed"}
-    site.wait("changed")
-    assert list(site.entries) == ["a/b"]
-    del site.entries["a/b"]
-    site.assert_stopped("changed")
-    assert site.entries == {}
+def test_entry_changes_apply_while_beat_runs(harness: BeatHarness) -> None:
+    harness.start_beat(
+        harness.create_app(clock=make_frequent_entry("clock"), fixed=make_frequent_entry("fixed"))
+    )
+    harness.wait_for_runs("clock")
+    harness.entries["a/b"] = make_frequent_entry("new", priority=3) | {
+        "args": [1],
+        "kwargs": {"to": "ada"},
+    }
+    harness.wait_for_runs("new")
+    assert harness.get_sent_messages("new")[0].payload[:2] == [[1], {"to": "ada"}]
+    assert harness.get_sent_messages("new")[0].properties["priority"] == 3
+    harness.entries["a/b"] |= {"task": "changed"}
+    harness.wait_for_runs("changed")
+    assert list(harness.entries) == ["a/b"]
+    del harness.entries["a/b"]
+    harness.assert_stopped("changed")
+    assert harness.entries == {}
     with pytest.raises(KeyError):
-        del site.entries["fixed"]
+        del harness.entries["fixed"]
 
-    site.entries.disable("fixed")
-    site.assert_stopped("fixed")
-    site.entries.enable("fixed")
-    site.wait("fixed")
-    assert max(site.gaps("fixed")) > 150, "runs of a disabled entry are not caught up"
-    site.entries["fixed"] = often("override")
-    site.assert_stopped("fixed")
-    del site.entries["fixed"]
-    site.wait("fixed")
+    harness.entries.disable("fixed")
+    harness.assert_stopped("fixed")
+    harness.entries.enable("fixed")
+    harness.wait_for_runs("fixed")
+    assert max(harness.get_run_intervals("fixed")) > 150, (
+        "runs of a disabled entry are not caught up"
+    )
+    harness.entries["fixed"] = make_frequent_entry("override")
+    harness.assert_stopped("fixed")
+    del harness.entries["fixed"]
+    harness.wait_for_runs("fixed")
 
 
-def test_a_new_schedule_has_no_missed_runs(site: Site) -> None:
+def test_changed_schedule_has_no_missed_runs(harness: BeatHarness) -> None:
     yesterday = datetime.now(UTC) - timedelta(days=1, seconds=1)
-    site.entries["a"] = {"task": "daily", "schedule": 86_400, "last_run_at": yesterday}
-    site.entries["b"] = {"task": "late", "schedule": crontab(0, 0, "*", 1, 1)} | {
+    harness.entries["a"] = {"task": "daily", "schedule": 86_400, "last_run_at": yesterday}
+    harness.entries["b"] = {"task": "late", "schedule": crontab(0, 0, "*", 1, 1)} | {
         "last_run_at": datetime(2020, 1, 2, tzinfo=UTC)
     }
-    app = site.app()
+    app = harness.create_app()
     app.conf.beat_cron_starting_deadline = 1
-    site.beat(app)
-    wait_for(lambda: len(site.sent("daily")) == 1, "the run that was overdue")
-    changed = time() * 1000 - 1
-    site.entries["a"] = often("often", at_least_once=True)
-    site.wait("often")
-    assert ms(site.sent("often")[0].headers["due"]) > changed
-    assert site.db.get("runs/b").json()["due"] > ms("2025-01-01T00:00Z")
-    assert site.sent("late") == []
+    harness.start_beat(app)
+    wait_for(lambda: len(harness.get_sent_messages("daily")) == 1, "the run that was overdue")
+    changed_at = time() * 1000 - 1
+    harness.entries["a"] = make_frequent_entry("often", at_least_once=True)
+    harness.wait_for_runs("often")
+    assert parse_time_ms(harness.get_sent_messages("often")[0].headers["due"]) > changed_at
+    assert harness.db.get("runs/b").json()["due"] > parse_time_ms("2025-01-01T00:00Z")
+    assert harness.get_sent_messages("late") == []
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    "invalid",
     [
         {"schedule": 0},
         {"schedule": None},
@@ -246,207 +263,253 @@ def test_a_new_schedule_has_no_missed_runs(site: Site) -> None:
         {"options": {"timezone": "UTC"}},
     ],
 )
-def test_a_wrong_entry_is_not_stored(wrong: dict[str, Any]) -> None:
+def test_invalid_entry_is_not_stored(invalid: dict[str, Any]) -> None:
     app = Celery(set_as_current=False)
     app.conf.kvorum_url = "127.0.0.1:1"
     with pytest.raises((TypeError, ValueError)), closing(Entries(app)) as entries:
-        entries["a"] = often("a") | wrong
+        entries["a"] = make_frequent_entry("a") | invalid
 
 
-def test_invalid_values_do_not_stop_the_rest(site: Site, caplog: pytest.LogCaptureFixture) -> None:
-    wrong = [b"\x80pickle", "[]", "[" * 100_000, '{"task": "a", "schedule": {"hour": 99}}']
-    wrong += [json.dumps(often("a") | {"schedule": value}) for value in (-1, "x", 1e300)]
-    site.db.put_many({f"entries/{number}": value for number, value in enumerate(wrong)})
-    site.db.put("entries/unsent", json.dumps(often("a", serializer="none", at_least_once=True)))
-    site.db.put_many({"runs/clock": "[" * 100_000, "runs/tock": '{"due": 1e999}', "runs": ""})
-    site.beat(site.app(clock=often("clock"), tock=often("tock")))
-    site.wait("clock", 4)
-    site.wait("tock")
-    assert caplog.text.count("Skipping the invalid entry") == len(wrong)
+def test_invalid_stored_values_do_not_block_other_entries(
+    harness: BeatHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    invalid = [b"\x80pickle", "[]", "[" * 100_000, '{"task": "a", "schedule": {"hour": 99}}']
+    invalid += [
+        json.dumps(make_frequent_entry("a") | {"schedule": value}) for value in (-1, "x", 1e300)
+    ]
+    harness.db.put_many({f"entries/{number}": value for number, value in enumerate(invalid)})
+    harness.db.put(
+        "entries/unsent",
+        json.dumps(make_frequent_entry("a", serializer="none", at_least_once=True)),
+    )
+    harness.db.put_many({"runs/clock": "[" * 100_000, "runs/tock": '{"due": 1e999}', "runs": ""})
+    harness.start_beat(
+        harness.create_app(clock=make_frequent_entry("clock"), tock=make_frequent_entry("tock"))
+    )
+    harness.wait_for_runs("clock", 4)
+    harness.wait_for_runs("tock")
+    assert caplog.text.count("Skipping the invalid entry") == len(invalid)
     assert "Cannot send 'unsent'" in caplog.text
     assert "Not leading" not in caplog.text
 
 
-def test_invalid_and_disabled_entries_can_be_found(site: Site) -> None:
-    site.db.put("entries/junk", "x")
-    site.entries.disable("ghost")
+def test_invalid_and_disabled_entries_can_be_found(harness: BeatHarness) -> None:
+    harness.db.put("entries/junk", "x")
+    harness.entries.disable("ghost")
     with pytest.raises(ValueError, match="entry 'junk' is invalid"):
-        site.entries["junk"]
-    assert ("junk" in site.entries, site.entries.disabled()) == (True, ["ghost"])
-    site.entries.clear()
-    assert not site.entries
+        harness.entries["junk"]
+    assert ("junk" in harness.entries, harness.entries.disabled()) == (True, ["ghost"])
+    harness.entries.clear()
+    assert not harness.entries
 
 
-def test_wrong_settings_stop_beat_with_their_name(site: Site) -> None:
+def test_invalid_setting_is_named_in_startup_error(harness: BeatHarness) -> None:
     with pytest.raises(ValueError, match=r"beat_schedule\['a'\] is invalid"):
-        site.beat(site.app(a=often("a", timezone="Mars/Olympus") | {"schedule": crontab()}))
+        harness.start_beat(
+            harness.create_app(
+                a=make_frequent_entry("a", timezone="Mars/Olympus") | {"schedule": crontab()}
+            )
+        )
     with pytest.raises(ValueError, match="its schedule raised NotImplementedError"):
-        site.beat(site.app(a={"task": "a", "schedule": BaseSchedule()}))
+        harness.start_beat(harness.create_app(a={"task": "a", "schedule": BaseSchedule()}))
     with pytest.raises(TypeError, match="Own overrides is_due"):
-        type("Own", (Scheduler,), {"is_due": lambda *_: (False, 1)})(site.app())
-    app = site.app(a=often("a"))
+        type("Own", (Scheduler,), {"is_due": lambda *_: (False, 1)})(harness.create_app())
+    app = harness.create_app(a=make_frequent_entry("a"))
     app.conf.kvorum_ttl = 0.5
     with pytest.raises(ValueError, match="kvorum_ttl"):
-        site.beat(app)
+        harness.start_beat(app)
     app.conf.kvorum_ttl = "10"
-    site.beat(app)
-    site.wait("a")
+    harness.start_beat(app)
+    harness.wait_for_runs("a")
 
 
-def test_a_rolling_deployment(site: Site) -> None:
+def test_rolling_deployment_follows_leader_config(harness: BeatHarness) -> None:
     """The leader's configuration applies, and runs are not missed while an entry is removed."""
-    site.db.put("runs/forgotten", '{"due": 1, "rule": 1}')
-    new = {"clock": often("clock"), "new": often("new")}
-    leader = site.beat(site.app(**new))
-    site.wait("new")
-    for entries, task in ({"clock": often("clock"), "old": often("old")}, "old"), (new, "new"):
-        standby = site.beat(site.app(**entries))
+    harness.db.put("runs/forgotten", '{"due": 1, "rule": 1}')
+    new = {"clock": make_frequent_entry("clock"), "new": make_frequent_entry("new")}
+    leader = harness.start_beat(harness.create_app(**new))
+    harness.wait_for_runs("new")
+    for entries, task in (
+        ({"clock": make_frequent_entry("clock"), "old": make_frequent_entry("old")}, "old"),
+        (new, "new"),
+    ):
+        standby = harness.start_beat(harness.create_app(**entries))
         leader.close()
         leader = standby
-        site.wait(task)
-        site.assert_stopped("new" if task == "old" else "old")
-    assert site.gaps("clock") == {50}
-    assert max(site.gaps("new")) > 150
-    assert site.db.get("runs/forgotten") is None
+        harness.wait_for_runs(task)
+        harness.assert_stopped("new" if task == "old" else "old")
+    assert harness.get_run_intervals("clock") == {50}
+    assert max(harness.get_run_intervals("new")) > 150
+    assert harness.db.get("runs/forgotten") is None
 
 
-def test_a_leader_without_a_broker_steps_down(site: Site, caplog: pytest.LogCaptureFixture) -> None:
-    site.beat(site.app(f"amqp://127.0.0.1:{free_port()}", a=often("a")))
+def test_leader_without_broker_steps_down(
+    harness: BeatHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    harness.start_beat(
+        harness.create_app(f"amqp://127.0.0.1:{free_port()}", a=make_frequent_entry("a"))
+    )
     wait_for(lambda: "Not leading: OperationalError" in caplog.text, "a warning")
-    start = site.db.get("runs/a")
+    start = harness.db.get("runs/a")
     assert start.version == 1
-    site.beat(site.app(a=often("a")))
-    site.wait("a")
-    assert ms(site.sent("a")[0].headers["due"]) == start.json()["due"] + 50
+    harness.start_beat(harness.create_app(a=make_frequent_entry("a")))
+    harness.wait_for_runs("a")
+    assert (
+        parse_time_ms(harness.get_sent_messages("a")[0].headers["due"]) == start.json()["due"] + 50
+    )
 
 
 @pytest.mark.slow
-def test_a_leader_whose_broker_hangs_is_replaced(site: Site) -> None:
+def test_leader_with_hung_broker_is_replaced(harness: BeatHarness) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        app = site.app(f"redis://127.0.0.1:{silent.getsockname()[1]}", a=often("a"))
+        app = harness.create_app(
+            f"redis://127.0.0.1:{silent.getsockname()[1]}", a=make_frequent_entry("a")
+        )
         app.conf.kvorum_ttl = 2
-        leader = site.beat(app)
+        leader = harness.start_beat(app)
         with silent.accept()[0]:
-            standby = site.beat(site.app(a=often("a")))
-            site.wait("a")
+            standby = harness.start_beat(harness.create_app(a=make_frequent_entry("a")))
+            harness.wait_for_runs("a")
             standby.close()
             app.conf.broker_write_url = "memory://"  # new connections work again
-            count = len(site.sent("a"))
-            wait_for(lambda: leader.tick() and len(site.sent("a")) > count + 2, "a second term")
-    assert site.gaps("a") == {50}
+            count = len(harness.get_sent_messages("a"))
+            wait_for(
+                lambda: leader.tick() and len(harness.get_sent_messages("a")) > count + 2,
+                "a second term",
+            )
+    assert harness.get_run_intervals("a") == {50}
 
 
-def test_a_custom_schedule_decides(site: Site) -> None:
+def test_custom_schedule_controls_when_runs_are_due(harness: BeatHarness) -> None:
     is_open = Event()
 
-    class Gated(schedule):
+    class GatedSchedule(schedule):
         def is_due(self, last_run_at: datetime) -> Any:
             return super().is_due(last_run_at) if is_open.is_set() else schedstate(False, 0.05)
 
-    leader = site.beat(site.app(clock=often("clock"), a={"task": "a", "schedule": Gated(0.05)}))
-    site.wait("clock", 6)
-    assert not site.sent("a")
+    leader = harness.start_beat(
+        harness.create_app(
+            clock=make_frequent_entry("clock"), a={"task": "a", "schedule": GatedSchedule(0.05)}
+        )
+    )
+    harness.wait_for_runs("clock", 6)
+    assert not harness.get_sent_messages("a")
     is_open.set()
-    site.wait("a", 3)
-    assert min(site.gaps("a")) >= 50
-    assert len({message.headers["id"] for message in site.sent("a")}) == len(site.sent("a"))
+    harness.wait_for_runs("a", 3)
+    assert min(harness.get_run_intervals("a")) >= 50
+    assert len({message.headers["id"] for message in harness.get_sent_messages("a")}) == len(
+        harness.get_sent_messages("a")
+    )
     is_open.clear()
-    site.assert_stopped("a")
-    leader.add(name="added", **often("added"))
-    site.wait("added")
+    harness.assert_stopped("a")
+    leader.add(name="added", **make_frequent_entry("added"))
+    harness.wait_for_runs("added")
 
 
-def test_a_custom_schedule_is_asked_only_once_for_a_run(site: Site) -> None:
+def test_due_custom_schedule_run_survives_leader_change(harness: BeatHarness) -> None:
     """The leader that hears its only yes cannot reach the broker."""
-    answers = iter([False, False, True])  # the first call only validates it
+    results = iter([False, False, True])  # the first call only validates it
 
-    class Brief(BaseSchedule):
+    class DueOnceSchedule(BaseSchedule):
         def is_due(self, _: datetime) -> Any:
-            return schedstate(next(answers, False), 0.05)
+            return schedstate(next(results, False), 0.05)
 
-    entry = {"task": "a", "schedule": Brief(), "options": {"at_least_once": True}}
-    first = site.beat(site.app(f"amqp://127.0.0.1:{free_port()}", a=entry))
-    wait_for(lambda: "pending" in site.db.get("runs/a", default="").text, "the record")
+    entry = {"task": "a", "schedule": DueOnceSchedule(), "options": {"at_least_once": True}}
+    first = harness.start_beat(harness.create_app(f"amqp://127.0.0.1:{free_port()}", a=entry))
+    wait_for(lambda: "pending" in harness.db.get("runs/a", default="").text, "the record")
     first.close()
-    site.beat(site.app(a=entry))
-    wait_for(lambda: len(site.sent("a")) == 1, "the run")
+    harness.start_beat(harness.create_app(a=entry))
+    wait_for(lambda: len(harness.get_sent_messages("a")) == 1, "the run")
 
 
-@pytest.mark.parametrize("kind", [Client, AsyncClient])
-def test_a_client_instead_of_a_url(site: Site, kind: Any) -> None:
-    app, given = site.app(a=often("a")), kind(site.url).typed(dict[str, int])
-    app.conf["CELERY_KVORUM_URL"] = given
-    site.beat(app)
-    site.wait("a")
-    assert site.db.get("runs/a")
+@pytest.mark.parametrize("client_class", [Client, AsyncClient])
+def test_url_setting_accepts_client(harness: BeatHarness, client_class: Any) -> None:
+    app, client = (
+        harness.create_app(a=make_frequent_entry("a")),
+        client_class(harness.url).typed(dict[str, int]),
+    )
+    app.conf["CELERY_KVORUM_URL"] = client
+    harness.start_beat(app)
+    harness.wait_for_runs("a")
+    assert harness.db.get("runs/a")
     with closing(Entries(app)) as entries:
-        entries["b"] = often("b")
-    site.wait("b")
-    if kind is Client:
-        with closing(given):
-            assert given.count()
+        entries["b"] = make_frequent_entry("b")
+    harness.wait_for_runs("b")
+    if client_class is Client:
+        with closing(client):
+            assert client.count()
 
 
-def intercept(scheduler: Scheduler, instead: Callable[[Callable[[], Any]], Any]) -> None:
+def intercept_commits(scheduler: Scheduler, wrapper: Callable[[Callable[[], Any]], Any]) -> None:
     commit = scheduler._db.commit
-    scheduler._db.commit = lambda *steps, **how: instead(lambda: commit(*steps, **how))
+    scheduler._db.commit = lambda *steps, **options: wrapper(lambda: commit(*steps, **options))
 
 
 @pytest.mark.parametrize("at_least_once", [False, True])
-def test_lost_responses_neither_double_nor_lose_a_run(site: Site, at_least_once: bool) -> None:
+def test_lost_responses_neither_duplicate_nor_drop_runs(
+    harness: BeatHarness, at_least_once: bool
+) -> None:
     calls = iter(range(10**6))
 
-    def unreliable(commit: Callable[[], Any]) -> Any:
+    def unreliable_commit(commit: Callable[[], Any]) -> Any:
         step = next(calls) % 3  # lose the request, lose the response, succeed
-        done = commit() if step else None
+        result = commit() if step else None
         if step < 2:
             raise OutcomeUnknown("lost")
-        return done
+        return result
 
-    intercept(site.beat(site.app(a=often("a", at_least_once=at_least_once))), unreliable)
-    site.wait("a", 6)
-    assert site.gaps("a") == {50}
+    intercept_commits(
+        harness.start_beat(
+            harness.create_app(a=make_frequent_entry("a", at_least_once=at_least_once))
+        ),
+        unreliable_commit,
+    )
+    harness.wait_for_runs("a", 6)
+    assert harness.get_run_intervals("a") == {50}
 
 
-def test_a_former_leader_cannot_record(site: Site) -> None:
+def test_former_leader_cannot_record_runs(harness: BeatHarness) -> None:
     """It has not noticed the loss yet, and nobody else has recorded the run."""
     results = []
 
-    def deposed(commit: Callable[[], Any]) -> Any:
-        site.db.delete(prefix="leader/")
+    def commit_after_losing_leadership(commit: Callable[[], Any]) -> Any:
+        harness.db.delete(prefix="leader/")
         results.append(False)
-        results[-1] = done = commit()
-        return done
+        results[-1] = result = commit()
+        return result
 
-    leader = site.beat(site.app(a=often("a")))
-    site.wait("a")
-    intercept(leader, deposed)
+    leader = harness.start_beat(harness.create_app(a=make_frequent_entry("a")))
+    harness.wait_for_runs("a")
+    intercept_commits(leader, commit_after_losing_leadership)
     wait_for(lambda: len(results) > 1, "a second term")
     assert not any(results)
 
 
-def test_a_shutdown_finishes_the_run(site: Site) -> None:
+def test_shutdown_sends_recorded_run(harness: BeatHarness) -> None:
     recorded = Event()
 
-    def slow(commit: Callable[[], Any]) -> Any:
-        done = commit()
+    def commit_and_wait_for_close(commit: Callable[[], Any]) -> Any:
+        result = commit()
         recorded.set()
         assert leader._closed.wait(60)
-        return done
+        return result
 
-    leader = site.beat(site.app(a=often("a")))
-    site.wait("a")
-    intercept(leader, slow)
+    leader = harness.start_beat(harness.create_app(a=make_frequent_entry("a")))
+    harness.wait_for_runs("a")
+    intercept_commits(leader, commit_and_wait_for_close)
     assert recorded.wait(60)
     leader.close()
-    assert ms(site.sent("a")[-1].headers["due"]) == site.db.get("runs/a").json()["due"]
-    assert site.db.count(prefix="leader/") == 0
+    assert (
+        parse_time_ms(harness.get_sent_messages("a")[-1].headers["due"])
+        == harness.db.get("runs/a").json()["due"]
+    )
+    assert harness.db.count(prefix="leader/") == 0
 
 
 # --- workers ------------------------------------------------------------------------------------
 
 
-class InContext(Task):
+class FlaskStyleTask(Task):
     """As in Flask's documentation, it does not call super()."""
 
     calls = 0
@@ -457,42 +520,50 @@ class InContext(Task):
 
 
 @pytest.mark.parametrize(
-    "bases", [(Once,), (Once, InContext), (InContext, Once), (type("Own", (Once,), {}), InContext)]
+    "bases",
+    [
+        (Once,),
+        (Once, FlaskStyleTask),
+        (FlaskStyleTask, Once),
+        (type("Own", (Once,), {}), FlaskStyleTask),
+    ],
 )
-def test_once(site: Site, bases: tuple[type, ...]) -> None:
+def test_once_task_ignores_duplicate_deliveries(
+    harness: BeatHarness, bases: tuple[type, ...]
+) -> None:
     runs: list[object] = []
     started, finish = Event(), Event()
 
-    @site.app().task(base=type("Base", bases, {}), shared=False)
-    def work(error: Exception | None = None) -> None:
+    @harness.create_app().task(base=type("Base", bases, {}), shared=False)
+    def blocking_task(error: Exception | None = None) -> None:
         runs.append(error)
         started.set()
         assert finish.wait(60)
         if error:
             raise error
 
-    def deliver(task_id: str, *args: object, retries: int = 0) -> str:
-        work.push_request(id=task_id, retries=retries, due="2026-01-01T00:00:00+00:00")
+    def deliver_task(task_id: str, *args: object, retries: int = 0) -> str:
+        blocking_task.push_request(id=task_id, retries=retries, due="2026-01-01T00:00:00+00:00")
         try:
-            work(*args)
+            blocking_task(*args)
         except Exception as error:
             return type(error).__name__
         finally:
-            work.pop_request()
+            blocking_task.pop_request()
         return "ran"
 
-    with closing(work._db), ThreadPoolExecutor() as pool:
-        first = pool.submit(deliver, "a")
+    with closing(blocking_task._db), ThreadPoolExecutor() as pool:
+        first = pool.submit(deliver_task, "a")
         assert started.wait(60)
-        second = pool.submit(deliver, "a")
-        wait_for(lambda: work._db.count(prefix="done/") == 2, "the repetition to wait")
+        second = pool.submit(deliver_task, "a")
+        wait_for(lambda: blocking_task._db.count(prefix="done/") == 2, "the repetition to wait")
         finish.set()
         assert (first.result(), second.result(), len(runs)) == ("ran", "Ignore", 1)
-        assert [deliver("b", KeyError()), deliver("b")] == ["KeyError", "Ignore"]
-        assert deliver("b", retries=1) == "ran"
-        assert [deliver("c", Reject(requeue=True)), deliver("c")] == ["Reject", "ran"]
+        assert [deliver_task("b", KeyError()), deliver_task("b")] == ["KeyError", "Ignore"]
+        assert deliver_task("b", retries=1) == "ran"
+        assert [deliver_task("c", Reject(requeue=True)), deliver_task("c")] == ["Reject", "ran"]
         before = len(runs)
-        work()
-        work()
+        blocking_task()
+        blocking_task()
         assert len(runs) == before + 2
-        assert InContext not in bases or work.calls == len(runs)
+        assert FlaskStyleTask not in bases or blocking_task.calls == len(runs)

@@ -41,18 +41,18 @@ from celery import Celery, Task, beat
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule, solar
 from celery.utils import time as celery_time
 
-from kvorum.integrations import celery as ours
+from kvorum.integrations import celery as kvorum_celery
 from kvorum.integrations.apscheduler import KvorumJobStore
-from tests.harness.member import Member
+from tests.harness.member import MemberProcess
 from tests.harness.wait import wait_for
 
-DAY = 86_400
+DAY_SECONDS = 86_400
 
 
-def nothing() -> None: ...
+def noop() -> None: ...
 
 
-def unnamed(zone: str) -> ZoneInfo:
+def load_unnamed_zone(zone: str) -> ZoneInfo:
     """Return what tzlocal makes of an /etc/localtime that is a copy, as in many containers."""
     with (files("pytz") / "zoneinfo" / zone).open("rb") as file:
         return ZoneInfo.from_file(file, key="local")
@@ -65,34 +65,34 @@ ZONES = {
     "pytz": pytz.timezone("America/Lima"),
     "dateutil": dateutil.tz.gettz("Europe/Berlin"),
     "offset": timezone(timedelta(hours=-3.5)),
-    "unnamed UTC": unnamed("UTC"),
-    "unnamed Berlin": unnamed("Europe/Berlin"),
+    "unnamed UTC": load_unnamed_zone("UTC"),
+    "unnamed Berlin": load_unnamed_zone("Europe/Berlin"),
 }
 
 
 @pytest.fixture
-def url(store_of_ours: Member) -> str:
-    return f"etcd://{store_of_ours.endpoint}/{uuid4()}/?timeout=30"
+def url(shared_server_kvorum: MemberProcess) -> str:
+    return f"etcd://{shared_server_kvorum.endpoint}/{uuid4()}/?timeout=30"
 
 
 # --- Celery -------------------------------------------------------------------------------------
 
-START = datetime(2030, 5, 30, 7, 7, tzinfo=UTC).timestamp()
-STEP = 300
+START_TIMESTAMP = datetime(2030, 5, 30, 7, 7, tzinfo=UTC).timestamp()
+TICK_SECONDS = 300
 """Seconds per tick. Celery's intervals drift by up to one tick, so these are multiples of it."""
 
 
-class Weekdays(crontab):
+class WeekdayCrontab(crontab):
     def is_due(self, last_run_at: datetime) -> Any:
         return schedstate(False, 60) if self.now().weekday() > 4 else super().is_due(last_run_at)
 
 
-class Slower(schedule):
+class DoubleIntervalSchedule(schedule):
     def remaining_estimate(self, last_run_at: datetime) -> timedelta:
         return super().remaining_estimate(last_run_at) + self.run_every
 
 
-class Daily(BaseSchedule):
+class DailySchedule(BaseSchedule):
     def is_due(self, last_run_at: datetime) -> Any:
         return schedstate(self.now().date() != last_run_at.date(), 60)
 
@@ -104,9 +104,9 @@ SCHEDULES: dict[str, Callable[[Celery], Any]] = {
     "crontab": lambda _: crontab("0,30", "9,23"),
     "crontab with days": lambda _: crontab(0, 1, "fri,sun", "1-15,31"),
     "solar": lambda _: solar("sunrise", 52.5, 13.4),
-    "is_due": lambda _: Weekdays(0, 9),
-    "remaining_estimate": lambda _: Slower(3600),
-    "BaseSchedule": lambda _: Daily(),
+    "is_due": lambda _: WeekdayCrontab(0, 9),
+    "remaining_estimate": lambda _: DoubleIntervalSchedule(3600),
+    "BaseSchedule": lambda _: DailySchedule(),
     "nowfun with a zone": lambda app: crontab(
         0, 9, nowfun=lambda: app.now().astimezone(ZoneInfo("Asia/Kolkata"))
     ),
@@ -116,11 +116,11 @@ SCHEDULES: dict[str, Callable[[Celery], Any]] = {
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    made = SimpleNamespace(now=START)
-    fake = SimpleNamespace(time=lambda: made.now, time_ns=lambda: round(made.now * 1e9))
-    monkeypatch.setattr(ours, "time", fake)
-    monkeypatch.setattr(Celery, "now", lambda app: datetime.fromtimestamp(made.now, app.timezone))
-    return made
+    state = SimpleNamespace(now=START_TIMESTAMP)
+    fake = SimpleNamespace(time=lambda: state.now, time_ns=lambda: round(state.now * 1e9))
+    monkeypatch.setattr(kvorum_celery, "time", fake)
+    monkeypatch.setattr(Celery, "now", lambda app: datetime.fromtimestamp(state.now, app.timezone))
+    return state
 
 
 @pytest.fixture
@@ -137,31 +137,37 @@ def local_zone(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.mark.slow
 @pytest.mark.usefixtures("local_zone")
 @pytest.mark.parametrize("zone", [*ZONES, "local"])
-def test_celerys_schedules(clock: SimpleNamespace, zone: str) -> None:
-    for name, make in SCHEDULES.items():
-        clock.now = START
+def test_due_times_match_builtin_celery_scheduler(clock: SimpleNamespace, zone: str) -> None:
+    for name, make_schedule in SCHEDULES.items():
+        clock.now = START_TIMESTAMP
         app = Celery(set_as_current=False, broker="memory://")
         app.conf.update({"enable_utc": False} if zone == "local" else {"timezone": ZONES[zone]})
         app.conf.result_expires = None
-        app.conf.beat_schedule = {name: {"task": "task", "schedule": make(app)}}
+        app.conf.beat_schedule = {name: {"task": "task", "schedule": make_schedule(app)}}
         expected: list[float] = []
-        own = beat.Scheduler(app)
-        own.apply_entry = lambda *_, to=expected, **__: to.append(clock.now)
-        plan = ours._Plan(beat.ScheduleEntry(name, "task", schedule=make(app), app=app))
-        plan.last = round(START * 1000)
-        found = []
-        for tick in range(1, 4 * DAY // STEP):
-            clock.now = START + tick * STEP
-            own.tick()
-            now = ours._now()
-            if plan.poll() if plan.is_polled else plan.after(plan.last) <= now:
-                found.append(clock.now)
-                plan.last = min(plan.due(now), now)
+        builtin = beat.Scheduler(app)
+        builtin.apply_entry = lambda *_, to=expected, **__: to.append(clock.now)
+        plan = kvorum_celery._RunPlan(
+            beat.ScheduleEntry(name, "task", schedule=make_schedule(app), app=app)
+        )
+        plan.last_run_at = round(START_TIMESTAMP * 1000)
+        actual = []
+        for tick in range(1, 4 * DAY_SECONDS // TICK_SECONDS):
+            clock.now = START_TIMESTAMP + tick * TICK_SECONDS
+            builtin.tick()
+            now = kvorum_celery._now_ms()
+            if (
+                plan.poll_schedule()
+                if plan.is_polled
+                else plan.next_due_after(plan.last_run_at) <= now
+            ):
+                actual.append(clock.now)
+                plan.last_run_at = min(plan.select_due_time(now), now)
         assert expected, name
-        assert found == expected, name
+        assert actual == expected, name
 
 
-class Routed(Task):
+class ShadowNameTask(Task):
     def apply_async(self, *args: Any, **options: Any) -> Any:
         return super().apply_async(*args, **options | {"shadow": "routed"})
 
@@ -175,28 +181,31 @@ ENTRIES: dict[str, tuple[dict[str, Any], bool]] = {
     "tuple as pickle": ({"args": [(1, 2)], "options": {"serializer": "pickle"}}, False),
     "datetime": ({"args": [datetime(2030, 1, 1, tzinfo=UTC)]}, False),
     "lazy argument": ({"args": [beat.BeatLazyFunc(max, 1, 2)]}, False),
-    "last_run_at": ({"schedule": DAY, "last_run_at": datetime(2020, 1, 1, tzinfo=UTC)}, True),
-    "custom schedule": ({"schedule": Slower(0.02)}, False),
+    "last_run_at": (
+        {"schedule": DAY_SECONDS, "last_run_at": datetime(2020, 1, 1, tzinfo=UTC)},
+        True,
+    ),
+    "custom schedule": ({"schedule": DoubleIntervalSchedule(0.02)}, False),
 }
 """Entries, and whether `Entries` can store them. All of them work in ``beat_schedule``."""
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ENTRIES)
-def test_celerys_messages(url: str, name: str) -> None:
+def test_messages_match_builtin_celery_scheduler(url: str, name: str) -> None:
     changes, is_storable = ENTRIES[name]
     entry = {"task": "task", "schedule": 0.05} | changes
 
-    def first_message(kind: Any, *, stored: bool = False) -> object:
+    def get_first_message(scheduler_class: Any, *, stored: bool = False) -> object:
         app, queue = Celery(set_as_current=False, broker="memory://"), str(uuid4())
         app.conf.update(task_default_queue=queue, kvorum_url=url.replace("/?", f"/{queue}/?"))
         app.conf.beat_schedule = {} if stored else {"a": entry}
-        app.task(name="routed", base=Routed, shared=False, typing=False)(nothing)
+        app.task(name="routed", base=ShadowNameTask, shared=False, typing=False)(noop)
         if stored:
-            with closing(ours.Entries(app)) as entries:
+            with closing(kvorum_celery.Entries(app)) as entries:
                 entries["a"] = entry
         with (
-            closing(kind(app)) as scheduler,
+            closing(scheduler_class(app)) as scheduler,
             app.connection_for_read() as broker,
             broker.SimpleQueue(queue, no_ack=True, accept=["json", "pickle", "yaml"]) as messages,
         ):
@@ -206,26 +215,28 @@ def test_celerys_messages(url: str, name: str) -> None:
         args, kwargs, _ = message.decode()
         return headers, list(args), kwargs, message.content_type, message.properties["priority"]
 
-    expected = first_message(beat.Scheduler)
-    assert first_message(ours.Scheduler) == expected
+    expected = get_first_message(beat.Scheduler)
+    assert get_first_message(kvorum_celery.Scheduler) == expected
     if is_storable:
-        assert first_message(ours.Scheduler, stored=True) == expected
+        assert get_first_message(kvorum_celery.Scheduler, stored=True) == expected
     else:
         with pytest.raises((TypeError, ValueError), match="be stored"):
-            first_message(ours.Scheduler, stored=True)
+            get_first_message(kvorum_celery.Scheduler, stored=True)
 
 
 # --- APScheduler --------------------------------------------------------------------------------
 
-FIRST = datetime(2030, 10, 25, tzinfo=UTC)  # just before daylight saving time ends in Europe
-LAST = FIRST + timedelta(days=5)
+SIMULATION_START = datetime(
+    2030, 10, 25, tzinfo=UTC
+)  # just before daylight saving time ends in Europe
+SIMULATION_END = SIMULATION_START + timedelta(days=5)
 
 
-class EveryOther(IntervalTrigger):
+class CustomIntervalTrigger(IntervalTrigger):
     pass
 
 
-def triggers(zone: Any) -> dict[str, Any]:
+def build_triggers(zone: Any) -> dict[str, Any]:
     start = {"start_date": "2030-10-25", "timezone": zone}
     return {
         "date": DateTrigger("2030-10-27 02:30:00", timezone=zone),
@@ -235,11 +246,11 @@ def triggers(zone: Any) -> dict[str, Any]:
         "or": OrTrigger([CronTrigger(hour=1, **start), CronTrigger(day=27, hour=9, **start)]),
         # After the first run, APScheduler itself hangs unless the parts agree every time.
         "and": AndTrigger([CronTrigger(hour=4, **start), CronTrigger(day="*", hour=4, **start)]),
-        "custom": EveryOther(days=1, **start),
+        "custom": CustomIntervalTrigger(days=1, **start),
     }
 
 
-class Manual(BaseScheduler):
+class ManualScheduler(BaseScheduler):
     def wakeup(self) -> None: ...
 
     def shutdown(self, wait: bool = True) -> None:
@@ -248,59 +259,63 @@ class Manual(BaseScheduler):
 
 @pytest.mark.parametrize("zone", ZONES)
 @pytest.mark.slow
-def test_apschedulers_triggers(url: str, zone: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    class Clock(datetime):
-        current = FIRST
+def test_triggers_match_apscheduler_memory_store(
+    url: str, zone: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class FakeDatetime(datetime):
+        current = SIMULATION_START
 
         @classmethod
         def now(cls, tz: Any = None) -> Any:
             return cls.current.astimezone(tz)
 
-    def runs(store: Any, settle: Callable[[], object]) -> dict[str, list[float] | None]:
+    def collect_run_times(
+        store: Any, settle: Callable[[], object]
+    ) -> dict[str, list[float] | None]:
         """Return each job's run times, or None if it was rejected."""
-        found: dict[str, Any] = {}
-        Clock.current = FIRST
-        scheduler = Manual(jobstores={"default": store}, executors={"default": DebugExecutor()})
+        run_times: dict[str, Any] = {}
+        FakeDatetime.current = SIMULATION_START
+        scheduler = ManualScheduler(
+            jobstores={"default": store}, executors={"default": DebugExecutor()}
+        )
         scheduler.add_listener(
-            lambda event: found[event.job_id].append(event.scheduled_run_time.timestamp()),
+            lambda event: run_times[event.job_id].append(event.scheduled_run_time.timestamp()),
             events.EVENT_JOB_EXECUTED,
         )
         scheduler.start()
-        for name, trigger in triggers(ZONES[zone]).items():
+        for name, trigger in build_triggers(ZONES[zone]).items():
             try:
-                scheduler.add_job(
-                    nothing, trigger, id=name, coalesce=False, misfire_grace_time=None
-                )
-                found[name] = []
+                scheduler.add_job(noop, trigger, id=name, coalesce=False, misfire_grace_time=None)
+                run_times[name] = []
             except TypeError:
-                found[name] = None
-        while Clock.current < LAST:
-            Clock.current += timedelta(hours=12)
-            for _ in range(len(found) + 1):  # a slow round claims only one job
+                run_times[name] = None
+        while FakeDatetime.current < SIMULATION_END:
+            FakeDatetime.current += timedelta(hours=12)
+            for _ in range(len(run_times) + 1):  # a slow round claims only one job
                 settle()
                 scheduler._process_jobs()
         scheduler.shutdown()
-        return found
+        return run_times
 
-    monkeypatch.setattr("apscheduler.schedulers.base.datetime", Clock)
-    expected = runs(MemoryJobStore(), nothing)
+    monkeypatch.setattr("apscheduler.schedulers.base.datetime", FakeDatetime)
+    expected = collect_run_times(MemoryJobStore(), noop)
     assert all(expected.values())
     store = KvorumJobStore(url, allow=[__name__])
     needs_name = ("cron", "calendar", "or", "and") if zone == "unnamed Berlin" else ()
     rejected = dict.fromkeys(("custom", *needs_name))
-    assert runs(store, lambda: store._mirror.wait(timeout=30)) == expected | rejected
+    assert collect_run_times(store, lambda: store._mirror.wait(timeout=30)) == expected | rejected
 
 
-def append(path: str, value: object = None) -> None:
+def append_to_file(path: str, value: object = None) -> None:
     with open(path, "a") as file:
         file.write(f"{value!r}\n")
 
 
-async def append_later(path: str) -> None:
-    append(path)
+async def append_to_file_async(path: str) -> None:
+    append_to_file(path)
 
 
-class Forgetful(BaseExecutor):
+class FireAndForgetExecutor(BaseExecutor):
     """Like one that passes jobs on to another system, it has no events to report."""
 
     def _do_submit_job(self, job: Any, _: object) -> None:
@@ -313,26 +328,33 @@ class Color(enum.StrEnum):
 
 
 JOBS: dict[str, tuple[Any, Any, list[object], bool]] = {
-    "asyncio": (None, append_later, [], True),
-    "threads": (ThreadPoolExecutor, append, [{"a": [1, None]}], True),
+    "asyncio": (None, append_to_file_async, [], True),
+    "threads": (ThreadPoolExecutor, append_to_file, [{"a": [1, None]}], True),
     "processes": (partial(ProcessPoolExecutor, 1), "builtins:open", ["x"], True),
-    "inline": (DebugExecutor, append, [], True),
-    "custom executor": (Forgetful, append, [], True),
-    "tuple": (None, append, [(1, 2)], False),
-    "enum": (None, append, [Color.RED], False),
-    "subclass of dict": (None, append, [OrderedDict(a=1)], False),
-    "partial": (None, partial(append, value=1), [], False),
-    "wrapper": (None, wraps(append)(lambda path: append(path, "wrapped")), [], False),
+    "inline": (DebugExecutor, append_to_file, [], True),
+    "custom executor": (FireAndForgetExecutor, append_to_file, [], True),
+    "tuple": (None, append_to_file, [(1, 2)], False),
+    "enum": (None, append_to_file, [Color.RED], False),
+    "subclass of dict": (None, append_to_file, [OrderedDict(a=1)], False),
+    "partial": (None, partial(append_to_file, value=1), [], False),
+    "wrapper": (
+        None,
+        wraps(append_to_file)(lambda path: append_to_file(path, "wrapped")),
+        [],
+        False,
+    ),
 }
 """The executor, the function, its further arguments, and whether the job can be stored."""
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", JOBS)
-def test_apschedulers_executors_and_arguments(url: str, name: str, tmp_path: Path) -> None:
+def test_executors_and_arguments_match_apscheduler_memory_store(
+    url: str, name: str, tmp_path: Path
+) -> None:
     executor, function, args, is_storable = JOBS[name]
 
-    async def output(store: Any, is_idle: Callable[[], bool]) -> str:
+    async def run_job_and_read_output(store: Any, is_idle: Callable[[], bool]) -> str:
         path = tmp_path / str(uuid4())
         executors = {"default": executor()} if executor else {}
         scheduler = AsyncIOScheduler(jobstores={"default": store}, executors=executors)
@@ -345,10 +367,12 @@ def test_apschedulers_executors_and_arguments(url: str, name: str, tmp_path: Pat
             await asyncio.sleep(0)
         return path.read_text()
 
-    expected = asyncio.run(output(MemoryJobStore(), lambda: True))
+    expected = asyncio.run(run_job_and_read_output(MemoryJobStore(), lambda: True))
     store = KvorumJobStore(url, allow=[__name__, "builtins:open"], at_least_once=["*"])
     if is_storable:
-        assert asyncio.run(output(store, lambda: not store._db.count())) == expected
+        assert (
+            asyncio.run(run_job_and_read_output(store, lambda: not store._db.count())) == expected
+        )
     else:
         with pytest.raises((TypeError, ValueError), match=r"not JSON|would call|be serialized"):
-            asyncio.run(output(store, lambda: True))
+            asyncio.run(run_job_and_read_output(store, lambda: True))

@@ -16,102 +16,113 @@ import msgspec
 import pydantic
 import pytest
 
-from kvorum import AsyncClient, Client, Unfit
+from kvorum import AsyncClient, Client, InvalidValue
 from kvorum.integrations.settings import live
 from kvorum.testing import Cluster
-from tests.harness.member import Member
+from tests.harness.member import MemberProcess
 from tests.harness.project import ROOT
 
-WAIT = 30
+TIMEOUT_SECONDS = 30
 
 
-class Model(pydantic.BaseModel):
+class PydanticSettings(pydantic.BaseModel):
     size: int
 
 
-class Struct(msgspec.Struct):
+class MsgspecSettings(msgspec.Struct):
     size: int
 
 
 @dataclass
-class Plain:
+class DataclassSettings:
     size: int
 
 
 @pytest.fixture
-def db(store: Member) -> Iterator[Client]:
+def db(store: MemberProcess) -> Iterator[Client]:
     with Client(store.endpoint) as client:
         yield client.namespace(f"{uuid4()}/")
 
 
-@pytest.mark.parametrize("model", [Model, Struct, Plain])
-def test_only_valid_values_are_taken(db: Client, model: Any) -> None:
-    news = SimpleQueue[Any]()
+@pytest.mark.parametrize("model", [PydanticSettings, MsgspecSettings, DataclassSettings])
+def test_only_valid_values_are_applied(db: Client, model: Any) -> None:
+    updates = SimpleQueue[Any]()
     db.put("app", '{"size": 1}')
-    with live(db, "app", model, on_change=news.put, on_invalid=news.put) as settings:
-        for wrong in (b'{"size": "many"}', b"{", b"\xff", None):
-            db.delete("app") if wrong is None else db.put("app", wrong)
-            assert isinstance(news.get(timeout=WAIT), Unfit)
+    with live(db, "app", model, on_change=updates.put, on_invalid=updates.put) as settings:
+        for invalid in (b'{"size": "many"}', b"{", b"\xff", None):
+            db.delete("app") if invalid is None else db.put("app", invalid)
+            assert isinstance(updates.get(timeout=TIMEOUT_SECONDS), InvalidValue)
             assert settings.value == model(size=1)
         db.put("apple", "another key")
         db.put("app", '{"size": 1}')  # the same settings again are no change
         db.put("app", '{"size": 2}')
-        assert news.get(timeout=WAIT) == settings.value == model(size=2)
+        assert updates.get(timeout=TIMEOUT_SECONDS) == settings.value == model(size=2)
 
 
-def test_the_default_applies_while_there_is_no_key(db: Client) -> None:
-    news = SimpleQueue[Plain]()
-    with pytest.raises(Unfit, match="'app' does not exist"):
-        live(db, "app", Plain).acquire()
-    with live(db, "app", Plain, default=Plain(0), on_change=news.put) as settings:
-        assert settings.value == Plain(0)
+def test_default_applies_while_key_is_missing(db: Client) -> None:
+    updates = SimpleQueue[DataclassSettings]()
+    with pytest.raises(InvalidValue, match="'app' does not exist"):
+        live(db, "app", DataclassSettings).acquire()
+    with live(
+        db, "app", DataclassSettings, default=DataclassSettings(0), on_change=updates.put
+    ) as settings:
+        assert settings.value == DataclassSettings(0)
         db.put("app", '{"size": 1}')
         db.delete("app")
-        assert [news.get(timeout=WAIT) for _ in range(2)] == [Plain(1), Plain(0)]
+        assert [updates.get(timeout=TIMEOUT_SECONDS) for _ in range(2)] == [
+            DataclassSettings(1),
+            DataclassSettings(0),
+        ]
 
 
-def test_a_program_that_starts_late_finds_the_last_valid_value(db: Client) -> None:
+def test_startup_finds_last_valid_value_in_history(db: Client) -> None:
     db.put("app", "wrong")
-    with pytest.raises(Unfit, match="does not match"):
-        live(db, "app", Plain).acquire()
+    with pytest.raises(InvalidValue, match="does not match"):
+        live(db, "app", DataclassSettings).acquire()
     for value in ('{"size": 1}', '{"size": 2}', "wrong", "still wrong"):
         db.put("app", value)
-    errors: list[Unfit] = []
-    with live(db, "app", Plain, default=Plain(0), on_invalid=errors.append) as settings:
-        assert (settings.value, len(errors)) == (Plain(2), 1)
+    errors: list[InvalidValue] = []
+    with live(
+        db, "app", DataclassSettings, default=DataclassSettings(0), on_invalid=errors.append
+    ) as settings:
+        assert (settings.value, len(errors)) == (DataclassSettings(2), 1)
     db.cluster.compact(db.revision())
-    with live(db, "app", Plain, default=Plain(0)) as settings:
-        assert settings.value == Plain(0)
+    with live(db, "app", DataclassSettings, default=DataclassSettings(0)) as settings:
+        assert settings.value == DataclassSettings(0)
 
 
 @pytest.mark.slow
 def test_changes_arrive_after_servers_and_hooks_fail(kvorum_cluster: Cluster) -> None:
-    async def follow() -> None:
-        news = asyncio.Queue[Plain]()
+    async def watch_through_failures() -> None:
+        updates = asyncio.Queue[DataclassSettings]()
 
-        def hook(value: Plain) -> None:
-            news.put_nowait(value)
+        def failing_hook(value: DataclassSettings) -> None:
+            updates.put_nowait(value)
             raise RuntimeError("a bug in the hook")
 
         async with (
-            AsyncClient(kvorum_cluster.endpoints, timeout=WAIT) as db,
-            live(db, "app", Plain, default=Plain(0), on_change=hook) as settings,
+            AsyncClient(kvorum_cluster.endpoints, timeout=TIMEOUT_SECONDS) as db,
+            live(
+                db, "app", DataclassSettings, default=DataclassSettings(0), on_change=failing_hook
+            ) as settings,
         ):
             for size, member in enumerate(kvorum_cluster.members[:2], 1):
                 member.kill()
-                assert settings.value == Plain(size - 1)
+                assert settings.value == DataclassSettings(size - 1)
                 await db.put("app", f'{{"size": {size}}}', retry=True)
-                assert await asyncio.wait_for(news.get(), WAIT) == Plain(size)
+                assert await asyncio.wait_for(updates.get(), TIMEOUT_SECONDS) == DataclassSettings(
+                    size
+                )
                 member.restart()
 
-    asyncio.run(follow())
+    asyncio.run(watch_through_failures())
 
 
 @pytest.mark.slow
-def test_the_examples_for_fastapi_and_django_serve_requests(store_of_ours: Member) -> None:
+def test_fastapi_and_django_examples_serve_requests(shared_server_kvorum: MemberProcess) -> None:
     page = (ROOT / "docs" / "settings.md").read_text()
-    program = "".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL))
-    program += """
+    script = "".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL))
+    script += """
 import asyncio, django.conf
 django.conf.settings.configure()
 db.put("limits", '{"page_size": 7}')
@@ -125,13 +136,13 @@ async def ask():
         await app(scope, None, send)
 asyncio.run(ask())
 """
-    environment = {"ETCDCTL_ENDPOINTS": store_of_ours.endpoint}
-    printed = subprocess.check_output([sys.executable, "-c", program], env=environment, text=True)
-    assert printed.endswith('{"page_size": 7}\n7')
+    environment = {"ETCDCTL_ENDPOINTS": shared_server_kvorum.endpoint}
+    output = subprocess.check_output([sys.executable, "-c", script], env=environment, text=True)
+    assert output.endswith('{"page_size": 7}\n7')
 
 
 def test_importing_kvorum_loads_no_integration() -> None:
-    program = "import sys, kvorum.integrations; from kvorum import *; print(*sys.modules)"
-    loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
-    unwanted = ("kvorum.integrations.", "celery", "apscheduler", "torch", "pydantic", "etcd3")
-    assert [name for name in loaded if name.startswith(unwanted)] == []
+    script = "import sys, kvorum.integrations; from kvorum import *; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", script], text=True).split()
+    forbidden = ("kvorum.integrations.", "celery", "apscheduler", "torch", "pydantic", "etcd3")
+    assert [name for name in loaded if name.startswith(forbidden)] == []

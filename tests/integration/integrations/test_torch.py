@@ -9,14 +9,14 @@ import tomllib
 from tests.harness.project import ROOT
 
 
-def test_the_entry_point_costs_other_backends_nothing() -> None:
+def test_entry_point_imports_no_extra_modules() -> None:
     """PyTorch loads and calls it in every job, while PyTorch itself is still being imported."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     module, name = project["entry-points"]["torchrun.handlers"]["kvorum"].split(":")
-    program = (
+    script = (
         "import sys, kvorum; before = set(sys.modules);"
         f"from {module} import {name}; assert callable({name}());"
         "print(*sorted(set(sys.modules) - before))"
     )
-    loaded = subprocess.check_output([sys.executable, "-c", program], text=True)
+    loaded = subprocess.check_output([sys.executable, "-c", script], text=True)
     assert loaded.split() == ["kvorum.integrations", module]

@@ -29,17 +29,17 @@ from torch.distributed.elastic.rendezvous import dynamic_rendezvous as dynamic
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 from kvorum import Client, OutcomeUnknown
-from kvorum.integrations.torch import _from_json, _to_json
-from tests.harness.certificates import Authority
-from tests.harness.cluster import leader_of, start_cluster
-from tests.harness.doc_examples import Reader, examples
-from tests.harness.member import Member, MemberFactory
+from kvorum.integrations.torch import _state_from_json, _state_to_json
+from tests.harness.certificates import CertificateAuthority
+from tests.harness.cluster import start_cluster, wait_for_leader
+from tests.harness.doc_examples import DocExampleRunner, extract_doc_examples
+from tests.harness.member import MemberFactory, MemberProcess
 from tests.harness.ports import free_port
 from tests.harness.project import ROOT
 from tests.harness.wait import wait_for
 
-PAGE = ROOT / "docs" / "pytorch.md"
-Node = Callable[..., Any]
+DOC_PAGE = ROOT / "docs" / "pytorch.md"
+NodeFactory = Callable[..., Any]
 
 
 @pytest.fixture(scope="module", params=["kvorum", "new_etcd"])
@@ -48,7 +48,7 @@ def binary(request: pytest.FixtureRequest) -> Path:
 
 
 @pytest.fixture(scope="module")
-def server(binary: Path, module_members: MemberFactory) -> Member:
+def server(binary: Path, module_members: MemberFactory) -> MemberProcess:
     return module_members(binary).start()
 
 
@@ -58,32 +58,36 @@ def job() -> str:
 
 
 @pytest.fixture
-def db(server: Member, job: str) -> Iterator[Client]:
+def db(server: MemberProcess, job: str) -> Iterator[Client]:
     """A client for the job's keys."""
     with Client(server.endpoint, timeout=30) as client:
         yield client.namespace(f"torchrun/{job}/")
 
 
 @pytest.fixture
-def node(server: Member, job: str, members: MemberFactory) -> Iterator[Node]:
+def node(server: MemberProcess, job: str, members: MemberFactory) -> Iterator[NodeFactory]:
     """Creates a handler as torchrun does. Ranks follow the order of creation. Depends on
     ``members``, so that heartbeats stop before the test's own servers do."""
-    made = []
+    handlers = []
 
-    def make(least: int = 1, most: int = 1, endpoint: str = server.endpoint, **conf: Any) -> Any:
+    def create_handler(
+        min_nodes: int = 1, max_nodes: int = 1, endpoint: str = server.endpoint, **conf: Any
+    ) -> Any:
         conf = {"keep_alive_interval": 1, "last_call_timeout": 1, "join_timeout": 60} | conf
-        address = f"127.0.0.{len(made) + 1}"
-        params = api.RendezvousParameters("kvorum", endpoint, job, least, most, address, **conf)
-        made.append(get_rendezvous_handler(params))
-        return made[-1]
+        address = f"127.0.0.{len(handlers) + 1}"
+        params = api.RendezvousParameters(
+            "kvorum", endpoint, job, min_nodes, max_nodes, address, **conf
+        )
+        handlers.append(get_rendezvous_handler(params))
+        return handlers[-1]
 
-    yield make
-    for handler in made:
+    yield create_handler
+    for handler in handlers:
         handler._stop_heartbeats()
-        handler._store._job.db.close()
+        handler._store._backend.db.close()
 
 
-def meet(*handlers: Any) -> list[Any]:
+def run_rendezvous(*handlers: Any) -> list[Any]:
     with ThreadPoolExecutor() as pool:
         return list(pool.map(lambda handler: handler.next_rendezvous(), handlers))
 
@@ -103,32 +107,32 @@ def test_json_keeps_every_field_of_the_state() -> None:
         "last_heartbeats": dict.fromkeys((a, b, c), now),
     }
     vars(state).update(fields)
-    copy = pickle.loads(_from_json(json.loads(_to_json(pickle.dumps(state))), 0))
-    assert vars(copy) == fields
+    restored = pickle.loads(_state_from_json(json.loads(_state_to_json(pickle.dumps(state))), 0))
+    assert vars(restored) == fields
 
 
-def test_a_job_needs_an_id() -> None:
+def test_job_requires_rendezvous_id() -> None:
     with pytest.raises(ValueError, match="--rdzv-id"):
         get_rendezvous_handler(api.RendezvousParameters("kvorum", "", "none", 1, 1))
 
 
-def test_a_wrong_address_fails_at_the_start(node: Node) -> None:
+def test_unreachable_endpoint_fails_at_startup(node: NodeFactory) -> None:
     with pytest.raises(api.RendezvousConnectionError, match=r"127\.0\.0\.1:1\b"):
         node(endpoint="etcd://127.0.0.1:1/?timeout=0.2")
 
 
-def test_the_survivors_leave_a_dead_rank_0(node: Node) -> None:
+def test_survivors_replace_dead_rank_0(node: NodeFactory) -> None:
     first, *others = (node(2, 3, last_call_timeout=3) for _ in range(3))
-    before = meet(first, *others)
+    before = run_rendezvous(first, *others)
     assert [info.bootstrap_store_info.master_addr for info in before] == ["127.0.0.1"] * 3
     first._stop_heartbeats()
-    after = meet(*others)
+    after = run_rendezvous(*others)
     assert [(info.rank, info.world_size) for info in after] == [(0, 2), (1, 2)]
     assert [info.bootstrap_store_info.master_addr for info in after] == ["127.0.0.2"] * 2
 
 
 @pytest.mark.parametrize("dead", [0, 1])
-def test_a_node_dies_during_the_rendezvous(node: Node, dead: int) -> None:
+def test_rendezvous_completes_when_node_dies_midway(node: NodeFactory, dead: int) -> None:
     nodes = [node(1, 2, read_timeout=1) for _ in range(2)]
     dying = nodes.pop(dead)
 
@@ -141,25 +145,25 @@ def test_a_node_dies_during_the_rendezvous(node: Node, dead: int) -> None:
 
 
 def test_add_counts_once_when_responses_are_lost(
-    node: Node, monkeypatch: pytest.MonkeyPatch
+    node: NodeFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stores = [node()._store for _ in range(4)]
     commit, calls = Client.commit, count()
 
-    def lossy(*args: Any, **options: Any) -> Any:
+    def lossy_commit(*args: Any, **options: Any) -> Any:
         result = commit(*args, **options)
         if result and next(calls) % 2:
             raise OutcomeUnknown("lost")
         return result
 
-    monkeypatch.setattr(Client, "commit", lossy)
+    monkeypatch.setattr(Client, "commit", lossy_commit)
     with ThreadPoolExecutor(4) as pool:
-        sums = pool.map(lambda store: store.add("n", 2), stores * 5)
-        assert sorted(sums) == list(range(2, 42, 2))
+        totals = pool.map(lambda store: store.add("n", 2), stores * 5)
+        assert sorted(totals) == list(range(2, 42, 2))
     assert stores[0].get("n") == b"40"
 
 
-def test_wait_times_out_as_pytorch_expects(node: Node) -> None:
+def test_wait_times_out_as_pytorch_expects(node: NodeFactory) -> None:
     store = node().next_rendezvous().store
     store.set("there", "1")
     with pytest.raises(torch.distributed.DistStoreError, match="missing"):
@@ -167,48 +171,50 @@ def test_wait_times_out_as_pytorch_expects(node: Node) -> None:
 
 
 def test_nodes_stay_in_the_job_through_a_long_outage(
-    node: Node, server: Member, db: Client
+    node: NodeFactory, server: MemberProcess, db: Client
 ) -> None:
     url = f"etcd://{server.endpoint}/?timeout=1"
     nodes = [node(2, 2, url), node(2, 2, url)]
-    stores = [info.store for info in meet(*nodes)]
+    stores = [info.store for info in run_rendezvous(*nodes)]
     with ThreadPoolExecutor() as pool:
         server.kill()
         waiting = pool.submit(stores[0].wait, ["late"], timedelta(seconds=3))
         time.sleep(4)  # longer than that timeout, and than PyTorch waits for a heartbeat
         server.start()
-        back = time.time()
+        restarted_at = time.time()
         stores[1].set("late", "1")
         waiting.result()
 
-    def both_beat() -> bool:
-        beats = [at for _, _, _, at, *_ in db.get("state").json()[-1]]
-        return len(beats) == 2 and min(beats) > back + 2
+    def have_both_sent_heartbeats() -> bool:
+        heartbeats = [timestamp for _, _, _, timestamp, *_ in db.get("state").json()[-1]]
+        return len(heartbeats) == 2 and min(heartbeats) > restarted_at + 2
 
-    wait_for(both_beat, "heartbeats of both nodes", timeout=20, every=0.2)
+    wait_for(have_both_sent_heartbeats, "heartbeats of both nodes", timeout=20, interval=0.2)
 
 
-def test_an_outage_has_a_limit(node: Node, binary: Path, members: MemberFactory) -> None:
-    own = members(binary).start()
-    handler = node(endpoint=f"etcd://{own.endpoint}/?timeout=1", outage_timeout=1)
-    own.kill()
+def test_rendezvous_fails_after_outage_timeout(
+    node: NodeFactory, binary: Path, members: MemberFactory
+) -> None:
+    member = members(binary).start()
+    handler = node(endpoint=f"etcd://{member.endpoint}/?timeout=1", outage_timeout=1)
+    member.kill()
     with pytest.raises(api.RendezvousConnectionError):
         handler.next_rendezvous()
 
 
-def test_keys_expire_only_after_the_job(node: Node, db: Client) -> None:
+def test_keys_expire_only_after_job_ends(node: NodeFactory, db: Client) -> None:
     handler = node(ttl=3)
     handler.next_rendezvous()
     created = db.get("state").create_revision
-    wait_for(lambda: db.count() == 1, "expiry of the store", every=0.2)
+    wait_for(lambda: db.count() == 1, "expiry of the store", interval=0.2)
     assert db.get("state").create_revision == created
     assert handler.shutdown()
     with pytest.raises(api.RendezvousClosedError):
         node().next_rendezvous()
-    wait_for(lambda: db.count() == 0, "expiry of the state", every=0.2)
+    wait_for(lambda: db.count() == 0, "expiry of the state", interval=0.2)
 
 
-def test_a_new_job_does_not_see_the_store_of_an_old_one(node: Node, db: Client) -> None:
+def test_new_job_does_not_see_old_job_store(node: NodeFactory, db: Client) -> None:
     old = node()
     old.next_rendezvous().store.add("n", 1)
     old.shutdown()
@@ -216,44 +222,44 @@ def test_a_new_job_does_not_see_the_store_of_an_old_one(node: Node, db: Client) 
     assert node().next_rendezvous().store.add("n", 1) == 1
 
 
-def test_a_stored_pickle_is_not_loaded(node: Node, db: Client, tmp_path: Path) -> None:
-    class Attack:
+def test_stored_pickle_is_not_loaded(node: NodeFactory, db: Client, tmp_path: Path) -> None:
+    class MaliciousPickle:
         def __reduce__(self) -> Any:
             return os.mkdir, (str(tmp_path / "attacked"),)
 
     handler = node()
-    db.put("state", pickle.dumps(Attack()))
+    db.put("state", pickle.dumps(MaliciousPickle()))
     with pytest.raises(api.RendezvousStateError, match="invalid"):
         handler.next_rendezvous()
     db.delete("state")
     handler.next_rendezvous()
-    db.put("state", pickle.dumps(Attack()))
+    db.put("state", pickle.dumps(MaliciousPickle()))
     wait_for(lambda: db.get("state").raw.startswith(b"[0, true"), "repair by the running job")
     assert not (tmp_path / "attacked").exists()
 
 
-def test_tls_and_users(
-    node: Node, binary: Path, members: MemberFactory, request: pytest.FixtureRequest
+def test_backend_supports_tls_and_auth(
+    node: NodeFactory, binary: Path, members: MemberFactory, request: pytest.FixtureRequest
 ) -> None:
     job, monkeypatch = map(request.getfixturevalue, ("job", "monkeypatch"))
-    authority, url = Authority(members.folder / "tls"), f"https://127.0.0.1:{free_port()}"
-    own = members(binary, flags=["--bcrypt-cost=4"])
-    own.also_at(url, authority.issue("server"), authority.ca).start()
-    with Client(own.endpoint, timeout=30) as admin:
+    ca, url = CertificateAuthority(members.directory / "tls"), f"https://127.0.0.1:{free_port()}"
+    member = members(binary, flags=["--bcrypt-cost=4"])
+    member.add_tls_listener(url, ca.issue("server"), ca.ca_file).start()
+    with Client(member.endpoint, timeout=30) as admin:
         for name in "root", "ada":
             admin.auth.add_user(name, password="secret")
             admin.auth.add_role(name)
             admin.auth.grant_role(name, name)
         admin.auth.grant_permission("ada", "readwrite", prefix=f"torchrun/{job}/")
         admin.auth.enable()
-    cert, key, *_ = authority.issue("machine")
-    conf = {"user": "ada", "password": "secret", "cacert": authority.ca, "cert": cert, "key": key}
+    cert, key, *_ = ca.issue("machine")
+    conf = {"user": "ada", "password": "secret", "cacert": ca.ca_file, "cert": cert, "key": key}
     with pytest.raises(api.RendezvousConnectionError, match="password"):
         node(endpoint=url, **conf | {"password": "wrong"})
     first = node(2, 2, url, **conf)
     for name, value in (conf | {"endpoints": url}).items():
         monkeypatch.setenv(f"ETCDCTL_{name.upper()}", value)
-    assert [info.rank for info in meet(first, node(2, 2, ""))] == [0, 1]
+    assert [info.rank for info in run_rendezvous(first, node(2, 2, ""))] == [0, 1]
 
 
 # --- torchrun -----------------------------------------------------------------------------------
@@ -274,12 +280,16 @@ def environment(tmp_path: Path) -> dict[str, str]:
     }
 
 
-def test_the_page(server: Member, environment: dict[str, str], tmp_path: Path) -> None:
-    Reader(tmp_path, environment | {"ETCDCTL_ENDPOINTS": server.endpoint}).follow(PAGE)
+def test_documentation_examples_run(
+    server: MemberProcess, environment: dict[str, str], tmp_path: Path
+) -> None:
+    DocExampleRunner(tmp_path, environment | {"ETCDCTL_ENDPOINTS": server.endpoint}).run_page(
+        DOC_PAGE
+    )
 
 
 # Added to each step of the page's script: report progress, and go slowly until the test is done.
-PACE = """\
+PROGRESS_SNIPPET = """\
     if step % 10 == 1:
         with open("progress", "a") as file:
             print(dist.get_world_size(), dist.get_rank(), os.getpid(), os.getppid(), file=file)
@@ -289,51 +299,61 @@ PACE = """\
 """
 
 
-class Training:
+class TrainingJob:
     """Nodes with two workers each, which run the page's script."""
 
-    def __init__(self, folder: Path, environment: dict[str, str], servers: list[Member]) -> None:
-        self.folder, self.environment = folder, environment
+    def __init__(
+        self, directory: Path, environment: dict[str, str], servers: list[MemberProcess]
+    ) -> None:
+        self.directory, self.environment = directory, environment
         self.endpoints = ",".join(server.endpoint for server in servers)
         self.nodes: dict[int, subprocess.Popen[bytes]] = {}
-        self.seen: set[int] = set()
-        self.started = time.monotonic()
-        script = examples(PAGE)[0].text
-        (folder / "train.py").write_text(script.replace("    optimizer.step()\n", PACE))
-        (folder / "progress").touch()
+        self.seen_workers: set[int] = set()
+        self.started_at = time.monotonic()
+        script = extract_doc_examples(DOC_PAGE)[0].text
+        (directory / "train.py").write_text(
+            script.replace("    optimizer.step()\n", PROGRESS_SNIPPET)
+        )
+        (directory / "progress").touch()
 
     def add_node(self) -> None:
         command = (
             f"torchrun --rdzv-backend=kvorum --rdzv-endpoint={self.endpoints} --rdzv-id=proof"
             " --nnodes=2 --nproc-per-node=2 --max-restarts=3 train.py 600"
         )
-        with (self.folder / "output").open("a") as output:
+        with (self.directory / "output").open("a") as output:
             process = subprocess.Popen(
-                command.split(), cwd=self.folder, env=self.environment, stdout=output, stderr=output
+                command.split(),
+                cwd=self.directory,
+                env=self.environment,
+                stdout=output,
+                stderr=output,
             )
         self.nodes[process.pid] = process
 
-    def new_workers(self, after: str) -> dict[int, tuple[int, int]]:
+    def wait_for_new_workers(self, after: str) -> dict[int, tuple[int, int]]:
         """Wait until four new workers have saved a checkpoint. Return the process IDs of each
         rank's worker and node."""
 
-        def trained() -> dict[int, tuple[int, int]] | None:
-            assert all(node.poll() is None for node in self.nodes.values()), self.output()
-            lines = (self.folder / "progress").read_text().splitlines()
+        def find_new_workers() -> dict[int, tuple[int, int]] | None:
+            assert all(node.poll() is None for node in self.nodes.values()), self.read_output()
+            lines = (self.directory / "progress").read_text().splitlines()
             rows = [tuple(map(int, line.split())) for line in lines]
             new = {
-                row[1]: row[2:] for row in rows if rows.count(row) > 1 and row[2] not in self.seen
+                row[1]: row[2:]
+                for row in rows
+                if rows.count(row) > 1 and row[2] not in self.seen_workers
             }
             return new if len(new) == 4 else None
 
-        workers = wait_for(trained, f"training after {after}", timeout=180, every=0.5)
-        self.seen |= {worker for worker, _ in workers.values()}
-        step, _ = torch.load(self.folder / "checkpoint.pt")
-        print(f"{time.monotonic() - self.started:4.0f} s: at step {step} after {after}")
+        workers = wait_for(find_new_workers, f"training after {after}", timeout=180, interval=0.5)
+        self.seen_workers |= {worker for worker, _ in workers.values()}
+        step, _ = torch.load(self.directory / "checkpoint.pt")
+        print(f"{time.monotonic() - self.started_at:4.0f} s: at step {step} after {after}")
         return workers
 
-    def output(self) -> str:
-        return (self.folder / "output").read_text()
+    def read_output(self) -> str:
+        return (self.directory / "output").read_text()
 
     def kill_node(self, pid: int) -> None:
         """Kill torchrun and its workers, each of which has its own process group."""
@@ -351,28 +371,28 @@ class Training:
             self.kill_node(pid)
 
 
-def test_training_survives_a_worker_a_server_and_the_node_of_rank_0(
+def test_training_survives_loss_of_worker_server_and_rank_0_node(
     binary: Path, members: MemberFactory, environment: dict[str, str], tmp_path: Path
 ) -> None:
     servers = [members(binary, name=name) for name in "abc"]
     start_cluster(servers)
-    first = leader_of(servers)
+    first = wait_for_leader(servers)
     servers.sort(key=lambda server: server is not first)  # clients start with the first one
-    training = Training(tmp_path, environment, servers)
+    training = TrainingJob(tmp_path, environment, servers)
     with closing(training):
         training.add_node()
         training.add_node()
-        workers = training.new_workers("the start")
+        workers = training.wait_for_new_workers("the start")
         os.kill(workers[3][0], signal.SIGKILL)
-        workers = training.new_workers("the loss of a worker")
-        leader_of(servers).kill()
+        workers = training.wait_for_new_workers("the loss of a worker")
+        wait_for_leader(servers).kill()
         training.kill_node(workers[0][1])
         training.add_node()
-        training.new_workers("the loss of the leading server and of rank 0's node")
+        training.wait_for_new_workers("the loss of the leading server and of rank 0's node")
         (tmp_path / "hurry").touch()
         codes = [node.wait(120) for node in training.nodes.values()]
-    assert codes == [0, 0], training.output()
-    assert "y = 3.00 x + 2.00\n" in training.output()
-    assert "exit barrier" not in training.output()
+    assert codes == [0, 0], training.read_output()
+    assert "y = 3.00 x + 2.00\n" in training.read_output()
+    assert "exit barrier" not in training.read_output()
     assert torch.load(tmp_path / "checkpoint.pt")[0] == 600
-    print(f"{time.monotonic() - training.started:4.0f} s: finished")
+    print(f"{time.monotonic() - training.started_at:4.0f} s: finished")

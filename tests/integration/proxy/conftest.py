@@ -6,25 +6,25 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.harness.member import Member, MemberFactory
-from tests.integration.proxy.proxy_kit import Front, proxy_for, single
+from tests.harness.member import MemberFactory, MemberProcess
+from tests.integration.proxy.proxy_kit import ProxyProcess, start_grpc_proxy, start_single_member
 
 
 @pytest.fixture(scope="module")
-def member(module_members: MemberFactory) -> Member:
-    return single(module_members, "--watch-progress-notify-interval=200ms")
+def member(module_members: MemberFactory) -> MemberProcess:
+    return start_single_member(module_members, "--watch-progress-notify-interval=200ms")
 
 
 @pytest.fixture(scope="module")
-def proxy(module_members: MemberFactory, member: Member) -> Member:
-    return proxy_for(module_members, [member])
+def proxy(module_members: MemberFactory, member: MemberProcess) -> MemberProcess:
+    return start_grpc_proxy(module_members, [member])
 
 
 @pytest.fixture(autouse=True)
-def nothing_went_wrong(members: MemberFactory, module_members: MemberFactory) -> Iterator[None]:
+def proxy_log_check(members: MemberFactory, module_members: MemberFactory) -> Iterator[None]:
     """Exceptions in background tasks and forgotten coroutines show only in the log."""
     yield
-    for made in (*members.made, *module_members.made):
-        if isinstance(made, Front):
-            for sign in ("Traceback", "Warning", '"level":"error"'):
-                assert sign not in made.log_text(), made.log_tail()
+    for process in (*members.members, *module_members.members):
+        if isinstance(process, ProxyProcess):
+            for marker in ("Traceback", "Warning", '"level":"error"'):
+                assert marker not in process.log_text(), process.log_tail()

@@ -11,116 +11,135 @@ from typing import Any, Final
 from kvorum.common.h2.client.calls import StreamCall
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.api.methods import METHODS
-from tests.harness.channels import Channel
+from tests.harness.channels import GrpcChannel
 from tests.harness.cluster import start_cluster
-from tests.harness.member import OURS, Member, MemberExited, MemberFactory
+from tests.harness.member import KVORUM_BINARY, MemberExitedError, MemberFactory, MemberProcess
 from tests.harness.wait import wait_for
 
-SECONDS: Final = 60.0
-RPCS: Final = {rpc.name: rpc for path, rpc in METHODS.items() if "grpc." not in path}
-LEADER: Final = (("hasleader", "true"),)
-WATCHERS: Final = "etcd_debugging_mvcc_watcher_total"
-_READY: Final = ("ready to proxy client requests", "started gRPC proxy")
+WATCH_TIMEOUT_SECONDS: Final = 60.0
+RPCS_BY_NAME: Final = {rpc.name: rpc for path, rpc in METHODS.items() if "grpc." not in path}
+REQUIRE_LEADER: Final = (("hasleader", "true"),)
+WATCHER_COUNT_METRIC: Final = "etcd_debugging_mvcc_watcher_total"
+_READY_MESSAGES: Final = ("ready to proxy client requests", "started gRPC proxy")
 
 
-class Front(Member):
+class ProxyProcess(MemberProcess):
     """A ``kvorum gateway`` or ``kvorum grpc-proxy``. Its name is the command."""
 
-    def command(self) -> list[str]:
-        return [str(OURS), self.name, "start", f"--listen-addr={self.endpoint}", *self.flags]
+    def build_command(self) -> list[str]:
+        return [
+            str(KVORUM_BINARY),
+            self.name,
+            "start",
+            f"--listen-addr={self.endpoint}",
+            *self.flags,
+        ]
 
-    def _healthy(self) -> bool:
+    def _is_healthy(self) -> bool:
         if not self.running:
-            raise MemberExited(f"{self.name} ended with {self.exit_code}:\n{self.log_tail()}")
-        return any(line in self.log_text() for line in _READY)
+            raise MemberExitedError(f"{self.name} ended with {self.exit_code}:\n{self.log_tail()}")
+        return any(line in self.log_text() for line in _READY_MESSAGES)
 
 
-def prepare(members: MemberFactory, command: str, *flags: str) -> Front:
-    made = Front(OURS, members.folder / f"{command}-{len(members.made)}", flags=flags, name=command)
-    members.made.append(made)
-    return made
+def create_proxy_process(members: MemberFactory, command: str, *flags: str) -> ProxyProcess:
+    process = ProxyProcess(
+        KVORUM_BINARY,
+        members.directory / f"{command}-{len(members.members)}",
+        flags=flags,
+        name=command,
+    )
+    members.members.append(process)
+    return process
 
 
-def front(members: MemberFactory, command: str, behind: Sequence[Member], *flags: str) -> Member:
-    endpoints = ",".join(member.endpoint for member in behind)
-    return prepare(members, command, f"--endpoints={endpoints}", *flags).start()
+def start_gateway_or_proxy(
+    members: MemberFactory, command: str, backends: Sequence[MemberProcess], *flags: str
+) -> MemberProcess:
+    endpoints = ",".join(member.endpoint for member in backends)
+    return create_proxy_process(members, command, f"--endpoints={endpoints}", *flags).start()
 
 
-def proxy_for(members: MemberFactory, behind: Sequence[Member], *flags: str) -> Member:
-    return front(members, "grpc-proxy", behind, *flags)
+def start_grpc_proxy(
+    members: MemberFactory, backends: Sequence[MemberProcess], *flags: str
+) -> MemberProcess:
+    return start_gateway_or_proxy(members, "grpc-proxy", backends, *flags)
 
 
-def refusal(members: MemberFactory, command: str, *flags: str) -> str:
+def get_startup_error(members: MemberFactory, command: str, *flags: str) -> str:
     """Return the error of a command that refuses to start. Only the usage may follow it."""
-    made = prepare(members, command, *flags)
-    made.spawn()
-    assert made.wait_exit() not in (0, None)
-    line, *rest = [line for line in made.log_text().splitlines() if not line.startswith("{")]
+    process = create_proxy_process(members, command, *flags)
+    process.spawn()
+    assert process.wait_exit() not in (0, None)
+    line, *rest = [line for line in process.log_text().splitlines() if not line.startswith("{")]
     assert line.startswith("Error: ")
     assert rest[:1] in ([], ["Usage:"])
     return line
 
 
-def single(members: MemberFactory, *flags: str) -> Member:
-    return members(OURS, flags=["--unsafe-no-fsync", *flags]).start()
+def start_single_member(members: MemberFactory, *flags: str) -> MemberProcess:
+    return members(KVORUM_BINARY, flags=["--unsafe-no-fsync", *flags]).start()
 
 
-def three(members: MemberFactory) -> list[Member]:
-    cluster = [members(OURS, name=name) for name in "abc"]
+def start_three_members(members: MemberFactory) -> list[MemberProcess]:
+    cluster = [members(KVORUM_BINARY, name=name) for name in "abc"]
     start_cluster(cluster, "--heartbeat-interval=50", "--election-timeout=500")
     return cluster
 
 
-def metric(server: Member, name: str) -> float:
-    page = server.http("/proxy/metrics" if isinstance(server, Front) else "/metrics")[1].decode()
+def read_metric(server: MemberProcess, name: str) -> float:
+    page = server.http_get("/proxy/metrics" if isinstance(server, ProxyProcess) else "/metrics")[
+        1
+    ].decode()
     return sum(map(float, re.findall(rf"^{name}(?:{{.*}})? (\S+)$", page, re.MULTILINE)))
 
 
-def calls(member: Member, method: str) -> float:
-    return metric(member, f'grpc_server_started_total{{grpc_method="{method}".*')
+def count_grpc_calls(member: MemberProcess, method: str) -> float:
+    return read_metric(member, f'grpc_server_started_total{{grpc_method="{method}".*')
 
 
-def memory(server: Member) -> int:
+def read_peak_memory_mib(server: MemberProcess) -> int:
     """Return the most memory that a process has used so far, in MiB."""
     assert server.process is not None
     status = Path(f"/proc/{server.process.pid}/status").read_text()
     return int(re.findall(r"VmHWM:\s+(\d+)", status)[0]) >> 10
 
 
-async def eventually(true: Callable[[], object], what: str) -> None:
-    await asyncio.to_thread(wait_for, lambda: bool(true()), what, every=0.05)
+async def eventually(condition: Callable[[], object], description: str) -> None:
+    await asyncio.to_thread(wait_for, lambda: bool(condition()), description, interval=0.05)
 
 
-async def watchers(member: Member, count: int) -> None:
-    await eventually(lambda: metric(member, WATCHERS) == count, f"{count} watchers")
+async def wait_for_watcher_count(member: MemberProcess, count: int) -> None:
+    await eventually(
+        lambda: read_metric(member, WATCHER_COUNT_METRIC) == count, f"{count} watchers"
+    )
 
 
-class Caller(Channel):
+class RpcClient(GrpcChannel):
     """A connection. ``await caller("Put", key=b"a")`` makes a call, or raises RpcError."""
 
-    def __init__(self, server: Member, **options: Any) -> None:
+    def __init__(self, server: MemberProcess, **options: Any) -> None:
         super().__init__("127.0.0.1", server.client_port, **options)
 
     async def __call__(self, method: str, /, **fields: Any) -> Any:
-        return await self.call(RPCS[method], **fields)
+        return await self.call(RPCS_BY_NAME[method], **fields)
 
-    async def read(self, key: bytes, end: bytes = b"") -> dict[bytes, bytes]:
+    async def read_serializable(self, key: bytes, end: bytes = b"") -> dict[bytes, bytes]:
         """Make a serializable read, which the proxy caches."""
-        found = await self("Range", key=key, range_end=end, serializable=True)
-        return {kv.key: kv.value for kv in found.kvs}
+        response = await self("Range", key=key, range_end=end, serializable=True)
+        return {kv.key: kv.value for kv in response.kvs}
 
-    async def watching(self, metadata: Sequence[tuple[str, str]] = ()) -> Watching:
-        return Watching(await self.stream(RPCS["Watch"].path, metadata))
+    async def open_watch_stream(self, metadata: Sequence[tuple[str, str]] = ()) -> WatchStream:
+        return WatchStream(await self.open_stream(RPCS_BY_NAME["Watch"].path, metadata))
 
-    async def watch(self, key: bytes, **fields: Any) -> Watching:
+    async def watch(self, key: bytes, **fields: Any) -> WatchStream:
         """Return a new stream with one watch."""
-        stream = await self.watching()
-        created = await stream.create(key, **fields)
+        stream = await self.open_watch_stream()
+        created = await stream.create_watch(key, **fields)
         assert not created.canceled, created
         return stream
 
 
-class Watching:
+class WatchStream:
     """A watch stream."""
 
     def __init__(self, call: StreamCall) -> None:
@@ -129,42 +148,42 @@ class Watching:
     def send(self, **request: Any) -> None:
         self.call.rpc.send(pb.WatchRequest(**request).SerializeToString())
 
-    async def next(self) -> pb.WatchResponse:
-        async with asyncio.timeout(SECONDS):
+    async def receive(self) -> pb.WatchResponse:
+        async with asyncio.timeout(WATCH_TIMEOUT_SECONDS):
             raw = await self.call.recv()
         assert raw is not None
         return pb.WatchResponse.FromString(raw)
 
-    async def create(self, key: bytes, **fields: Any) -> pb.WatchResponse:
+    async def create_watch(self, key: bytes, **fields: Any) -> pb.WatchResponse:
         self.send(create_request={"key": key, **fields})
-        response = await self.next()
+        response = await self.receive()
         assert response.created, response
         return response
 
-    async def revisions(self, last: int) -> list[int]:
+    async def collect_revisions(self, last: int) -> list[int]:
         """Return the revisions of all events up to ``last``. Other responses are errors."""
-        found = [0]
-        while found[-1] < last:
-            response = await self.next()
+        revisions = [0]
+        while revisions[-1] < last:
+            response = await self.receive()
             assert response.events, response
-            found += [event.kv.mod_revision for event in response.events]
-        return found[1:]
+            revisions += [event.kv.mod_revision for event in response.events]
+        return revisions[1:]
 
 
-async def enable_auth(server: Member) -> None:
+async def enable_auth(server: MemberProcess) -> None:
     """Create root, and the users a and b, who may use only the key with their name."""
-    async with Caller(server) as caller:
+    async with RpcClient(server) as client:
         for name in ("root", "a", "b"):
-            await caller("UserAdd", name=name, password="secret")
-            await caller("RoleAdd", name=name)
-            await caller(
+            await client("UserAdd", name=name, password="secret")
+            await client("RoleAdd", name=name)
+            await client(
                 "RoleGrantPermission", name=name, perm={"permType": 2, "key": name.encode()}
             )
-            await caller("UserGrantRole", user=name, role=name)
-        await caller("AuthEnable")
+            await client("UserGrantRole", user=name, role=name)
+        await client("AuthEnable")
 
 
-async def log_in(server: Member, name: str) -> Caller:
-    async with Caller(server) as caller:
-        token = (await caller("Authenticate", name=name, password="secret")).token
-    return Caller(server, metadata=[("token", token)])
+async def log_in(server: MemberProcess, name: str) -> RpcClient:
+    async with RpcClient(server) as client:
+        token = (await client("Authenticate", name=name, password="secret")).token
+    return RpcClient(server, metadata=[("token", token)])

@@ -10,24 +10,24 @@ from urllib.request import urlopen
 import pytest
 
 from kvorum.common.h2.core import RpcError
-from kvorum.common.net.credentials import Credentials
-from kvorum.common.net.tls.rules import Rules
-from tests.harness.certificates import Authority
-from tests.harness.loops import story
-from tests.harness.member import OURS, Member, MemberFactory
+from kvorum.common.net.credentials import TlsCredentials
+from kvorum.common.net.tls.rules import TlsConfig
+from tests.harness.certificates import CertificateAuthority
+from tests.harness.loops import async_test
+from tests.harness.member import KVORUM_BINARY, MemberFactory, MemberProcess
 from tests.harness.ports import free_port
 from tests.integration.proxy.proxy_kit import (
-    Caller,
-    calls,
+    RpcClient,
+    count_grpc_calls,
+    create_proxy_process,
     eventually,
-    front,
-    prepare,
-    proxy_for,
-    refusal,
-    single,
+    get_startup_error,
+    start_gateway_or_proxy,
+    start_grpc_proxy,
+    start_single_member,
 )
 
-WRONG = {
+ERRORS_BY_INVALID_FLAGS = {
     "gateway": {
         "--endpoints=unix:///tmp/socket": "unix sockets",
         "--retry-delay=soon": "retry-delay",
@@ -61,61 +61,80 @@ WRONG = {
 }
 
 
-@pytest.mark.parametrize(("command", "flags"), [(c, flags) for c in WRONG for flags in WRONG[c]])
-def test_a_wrong_flag_gives_one_line(members: MemberFactory, command: str, flags: str) -> None:
-    assert WRONG[command][flags] in refusal(members, command, *flags.split())
+@pytest.mark.parametrize(
+    ("command", "flags"),
+    [(c, flags) for c in ERRORS_BY_INVALID_FLAGS for flags in ERRORS_BY_INVALID_FLAGS[c]],
+)
+def test_invalid_flag_prints_one_line_error(
+    members: MemberFactory, command: str, flags: str
+) -> None:
+    assert ERRORS_BY_INVALID_FLAGS[command][flags] in get_startup_error(
+        members, command, *flags.split()
+    )
 
 
-@pytest.mark.parametrize("command", WRONG)
-def test_a_taken_port_and_sigterm(members: MemberFactory, member: Member, command: str) -> None:
-    running = front(members, command, [member])
-    assert "in use" in refusal(members, command, f"--listen-addr={running.endpoint}")
+@pytest.mark.parametrize("command", ERRORS_BY_INVALID_FLAGS)
+def test_port_in_use_is_reported_and_sigterm_stops_process(
+    members: MemberFactory, member: MemberProcess, command: str
+) -> None:
+    running = start_gateway_or_proxy(members, command, [member])
+    assert "in use" in get_startup_error(members, command, f"--listen-addr={running.endpoint}")
     assert running.stop() == -signal.SIGTERM
 
 
-async def client_urls(proxy: Member) -> list[str]:
-    async with Caller(proxy) as caller:
-        return sorted(url for one in (await caller("MemberList")).members for url in one.clientURLs)
+async def list_client_urls(proxy: MemberProcess) -> list[str]:
+    async with RpcClient(proxy) as client:
+        return sorted(
+            url for member in (await client("MemberList")).members for url in member.clientURLs
+        )
 
 
 @pytest.mark.slow
-@story
-async def test_member_lists(members: MemberFactory, member: Member, proxy: Member) -> None:
-    assert await client_urls(proxy) == ["127.0.0.1:23790"]
-    transparent = proxy_for(members, [member], "--advertise-client-url=")
-    assert await client_urls(transparent) == [f"http://{member.endpoint}"]
+@async_test
+async def test_member_list_returns_advertised_or_registered_urls(
+    members: MemberFactory, member: MemberProcess, proxy: MemberProcess
+) -> None:
+    assert await list_client_urls(proxy) == ["127.0.0.1:23790"]
+    transparent = start_grpc_proxy(members, [member], "--advertise-client-url=")
+    assert await list_client_urls(transparent) == [f"http://{member.endpoint}"]
     flags = "--resolver-prefix=proxies", "--resolver-ttl=2"
-    a, b = (proxy_for(members, [member], *flags, f"--advertise-client-url={n}:1") for n in "ab")
-    await eventually(lambda: all("registered" in one.log_text() for one in (a, b)), "both")
-    async with Caller(member) as caller:
-        await caller.put(b"proxies/other", b"[]")
-        assert await client_urls(a) == ["a:1", "b:1"]
-        [entry] = (await caller("Range", key=b"proxies/a:1")).kvs
+    a, b = (
+        start_grpc_proxy(members, [member], *flags, f"--advertise-client-url={n}:1") for n in "ab"
+    )
+    await eventually(lambda: all("registered" in process.log_text() for process in (a, b)), "both")
+    async with RpcClient(member) as client:
+        await client.put(b"proxies/other", b"[]")
+        assert await list_client_urls(a) == ["a:1", "b:1"]
+        [entry] = (await client("Range", key=b"proxies/a:1")).kvs
         assert json.loads(entry.value)["Addr"] == "a:1"
-        changes = await caller.watch(b"proxies/", range_end=b"proxies0")
+        stream = await client.watch(b"proxies/", range_end=b"proxies0")
         b.kill()
-        assert [event.kv.key for event in (await changes.next()).events] == [b"proxies/b:1"]
-        assert await client_urls(a) == ["a:1"]
-        await caller("LeaseRevoke", ID=entry.lease)
+        assert [event.kv.key for event in (await stream.receive()).events] == [b"proxies/b:1"]
+        assert await list_client_urls(a) == ["a:1"]
+        await client("LeaseRevoke", ID=entry.lease)
         await eventually(lambda: a.log_text().count("registered") == 2, "a new registration")
 
 
-@story
-async def test_auto_sync(members: MemberFactory) -> None:
+@async_test
+async def test_auto_sync_switches_to_advertised_endpoint(members: MemberFactory) -> None:
     """The proxy moves to the advertised address, closes the old one, and skips its own."""
-    proxy, member, first = prepare(members, "grpc-proxy"), members(OURS), free_port()
+    proxy, member, old_port = (
+        create_proxy_process(members, "grpc-proxy"),
+        members(KVORUM_BINARY),
+        free_port(),
+    )
     member.flags += [
-        f"--listen-client-urls=http://{member.endpoint},http://127.0.0.1:{first}",
+        f"--listen-client-urls=http://{member.endpoint},http://127.0.0.1:{old_port}",
         f"--advertise-client-urls=http://{member.endpoint},http://{proxy.endpoint}",
     ]
     member.start()
-    proxy.flags += [f"--endpoints=127.0.0.1:{first}", "--endpoints-auto-sync-interval=300ms"]
-    async with Caller(proxy.start()) as caller:
-        stream = await caller.watch(b"k")
-        await eventually(lambda: not is_connected(first), "the end of the old connection")
+    proxy.flags += [f"--endpoints=127.0.0.1:{old_port}", "--endpoints-auto-sync-interval=300ms"]
+    async with RpcClient(proxy.start()) as client:
+        stream = await client.watch(b"k")
+        await eventually(lambda: not is_connected(old_port), "the end of the old connection")
         [synced] = [entry for entry in proxy.log_entries() if entry["msg"] == "synced endpoints"]
         assert synced["endpoints"] == [f"http://{member.endpoint}"]
-        assert await stream.revisions(await caller.put(b"k")) == [2]
+        assert await stream.collect_revisions(await client.put(b"k")) == [2]
 
 
 def is_connected(port: int) -> bool:
@@ -123,63 +142,92 @@ def is_connected(port: int) -> bool:
 
 
 @pytest.mark.slow
-@story
-async def test_tls_on_both_sides(members: MemberFactory, tmp_path: Path) -> None:
-    inner, outer = Authority(tmp_path / "inner"), Authority(tmp_path / "outer")
+@async_test
+async def test_proxy_verifies_client_and_member_certificates(
+    members: MemberFactory, tmp_path: Path
+) -> None:
+    member_ca, proxy_ca = (
+        CertificateAuthority(tmp_path / "inner"),
+        CertificateAuthority(tmp_path / "outer"),
+    )
     url = f"https://127.0.0.1:{free_port()}"
-    members(OURS).also_at(url, inner.issue("member"), inner.ca).start()
-    nameless, named, served = inner.issue(), inner.issue("root"), outer.issue("proxy")
-    good, revoked = outer.issue("good"), outer.issue("revoked")
-    (crl := tmp_path / "crl").write_bytes(outer.revoke(revoked.serial))
-    dialing = f"--endpoints={url}", f"--cert={nameless.cert}", f"--key={nameless.key}"
-    serving = f"--cert-file={served.cert}", f"--key-file={served.key}", f"--client-crl-file={crl}"
-    trust = f"--cacert={inner.ca}", f"--trusted-ca-file={outer.ca}"
-    proxy = prepare(members, "grpc-proxy", *dialing, *serving, *trust).start()
-    async with Caller(proxy, credentials=Credentials(Rules(*good[:2], outer.ca))) as caller:
-        assert await caller.put(b"k") == 2
+    members(KVORUM_BINARY).add_tls_listener(
+        url, member_ca.issue("member"), member_ca.ca_file
+    ).start()
+    nameless, named, server_cert = (
+        member_ca.issue(),
+        member_ca.issue("root"),
+        proxy_ca.issue("proxy"),
+    )
+    good, revoked = proxy_ca.issue("good"), proxy_ca.issue("revoked")
+    (crl := tmp_path / "crl").write_bytes(proxy_ca.make_crl(revoked.serial))
+    client_flags = f"--endpoints={url}", f"--cert={nameless.cert}", f"--key={nameless.key}"
+    server_flags = (
+        f"--cert-file={server_cert.cert}",
+        f"--key-file={server_cert.key}",
+        f"--client-crl-file={crl}",
+    )
+    ca_flags = f"--cacert={member_ca.ca_file}", f"--trusted-ca-file={proxy_ca.ca_file}"
+    proxy = create_proxy_process(
+        members, "grpc-proxy", *client_flags, *server_flags, *ca_flags
+    ).start()
+    async with RpcClient(
+        proxy, credentials=TlsCredentials(TlsConfig(*good[:2], proxy_ca.ca_file))
+    ) as client:
+        assert await client.put(b"k") == 2
     for pair in (revoked, named, ("", "")):
-        async with Caller(proxy, credentials=Credentials(Rules(*pair[:2], outer.ca))) as caller:
+        async with RpcClient(
+            proxy, credentials=TlsCredentials(TlsConfig(*pair[:2], proxy_ca.ca_file))
+        ) as client:
             with pytest.raises(RpcError):
-                await caller.put(b"k")
-    assert proxy.http("/health")[0] != 200
+                await client.put(b"k")
+    assert proxy.http_get("/health")[0] != 200
 
-    distrusting = prepare(members, "grpc-proxy", *dialing, f"--cacert={outer.ca}").start()
-    assert distrusting.http("/health")[0] == 503
-    careless = prepare(members, "grpc-proxy", *dialing, "--insecure-skip-tls-verify").start()
-    await eventually(lambda: careless.http("/health")[0] == 200, "health")
-    assert b"etcd_server_has_leader 1" in careless.http("/metrics")[1]
+    wrong_ca_proxy = create_proxy_process(
+        members, "grpc-proxy", *client_flags, f"--cacert={proxy_ca.ca_file}"
+    ).start()
+    assert wrong_ca_proxy.http_get("/health")[0] == 503
+    insecure_proxy = create_proxy_process(
+        members, "grpc-proxy", *client_flags, "--insecure-skip-tls-verify"
+    ).start()
+    await eventually(lambda: insecure_proxy.http_get("/health")[0] == 200, "health")
+    assert b"etcd_server_has_leader 1" in insecure_proxy.http_get("/metrics")[1]
     flags = f"--cert={named.cert}", f"--key={named.key}"
-    assert "Common Name (root)" in refusal(members, "grpc-proxy", *flags)
+    assert "Common Name (root)" in get_startup_error(members, "grpc-proxy", *flags)
 
 
-@story
-async def test_auto_tls(members: MemberFactory, member: Member, tmp_path: Path) -> None:
-    proxy = proxy_for(members, [member], "--auto-tls", f"--data-dir={tmp_path}")
+@async_test
+async def test_auto_tls_generates_certificate(
+    members: MemberFactory, member: MemberProcess, tmp_path: Path
+) -> None:
+    proxy = start_grpc_proxy(members, [member], "--auto-tls", f"--data-dir={tmp_path}")
     assert (tmp_path / "fixtures" / "client" / "cert.pem").exists()
-    async with Caller(proxy, credentials=Credentials(Rules(wants_certificate=False))) as caller:
-        assert await caller.put(b"k")
+    async with RpcClient(proxy, credentials=TlsCredentials(TlsConfig(verify_peer=False))) as client:
+        assert await client.put(b"k")
 
 
-def test_health_and_metrics(members: MemberFactory) -> None:
-    member, extra = single(members), f"http://127.0.0.1:{free_port()}"
-    proxy = proxy_for(members, [member], f"--metrics-addr={extra}")
+def test_proxy_serves_health_and_metrics(members: MemberFactory) -> None:
+    member, metrics_url = start_single_member(members), f"http://127.0.0.1:{free_port()}"
+    proxy = start_grpc_proxy(members, [member], f"--metrics-addr={metrics_url}")
     for path in ("/health", "/proxy/health"):
-        assert proxy.http(path) == (200, b'{"health":"true","reason":""}')
-    assert b"etcd_server_has_leader 1" in proxy.http("/metrics")[1]
-    with urlopen(f"{extra}/proxy/metrics") as page:
+        assert proxy.http_get(path) == (200, b'{"health":"true","reason":""}')
+    assert b"etcd_server_has_leader 1" in proxy.http_get("/metrics")[1]
+    with urlopen(f"{metrics_url}/proxy/metrics") as page:
         assert b"etcd_grpc_proxy_cache_keys_total 0" in page.read()
-    assert [proxy.http(path)[0] for path in ("/debug/pprof/", "/v3/kv/range")] == [404, 404]
+    assert [proxy.http_get(path)[0] for path in ("/debug/pprof/", "/v3/kv/range")] == [404, 404]
     member.kill()
-    status, body = proxy.http("/health")
+    status, body = proxy.http_get("/health")
     assert (status, json.loads(body)["health"]) == (503, "false")
-    assert [proxy.http(path)[0] for path in ("/metrics", "/proxy/metrics")] == [500, 200]
+    assert [proxy.http_get(path)[0] for path in ("/metrics", "/proxy/metrics")] == [500, 200]
 
 
-@story
-async def test_calls_are_logged_without_contents(members: MemberFactory, member: Member) -> None:
-    proxy = proxy_for(members, [member], "--experimental-enable-grpc-logging")
-    async with Caller(proxy) as caller:
-        await caller.put(b"confidential", b"confidential")
+@async_test
+async def test_calls_are_logged_without_payloads(
+    members: MemberFactory, member: MemberProcess
+) -> None:
+    proxy = start_grpc_proxy(members, [member], "--experimental-enable-grpc-logging")
+    async with RpcClient(proxy) as client:
+        await client.put(b"confidential", b"confidential")
     await eventually(lambda: "/etcdserverpb.KV/Put" in proxy.log_text(), "the log line")
     assert "confidential" not in proxy.log_text()
-    assert calls(proxy, "Put") == 1
+    assert count_grpc_calls(proxy, "Put") == 1

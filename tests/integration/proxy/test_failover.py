@@ -12,210 +12,229 @@ from time import monotonic
 import pytest
 
 from kvorum.common.h2.core import Limits, RpcError
-from tests.harness.cluster import move_leader, start_all
-from tests.harness.loops import story, until
-from tests.harness.member import Member, MemberFactory
+from tests.harness.cluster import move_leader, start_members
+from tests.harness.loops import async_test, poll_until
+from tests.harness.member import MemberFactory, MemberProcess
 from tests.integration.proxy.proxy_kit import (
-    LEADER,
-    WATCHERS,
-    Caller,
+    REQUIRE_LEADER,
+    WATCHER_COUNT_METRIC,
+    RpcClient,
+    create_proxy_process,
     eventually,
-    front,
-    metric,
-    prepare,
-    proxy_for,
-    single,
-    three,
-    watchers,
+    read_metric,
+    start_gateway_or_proxy,
+    start_grpc_proxy,
+    start_single_member,
+    start_three_members,
+    wait_for_watcher_count,
 )
 
-DEFAULT = {("grpc-proxy", "leader", "SIGKILL"), ("gateway", "follower", "SIGKILL")}
+DEFAULT_CASES = {("grpc-proxy", "leader", "SIGKILL"), ("gateway", "follower", "SIGKILL")}
 
 
-async def arrange(cluster: list[Member], used: Member, role: str) -> None:
+async def assign_raft_role(
+    cluster: list[MemberProcess], upstream: MemberProcess, role: str
+) -> None:
     """Make the member in use the leader, or a follower."""
-    other = next(member for member in cluster if member is not used)
-    await asyncio.to_thread(move_leader, cluster, used if role == "leader" else other)
+    other = next(member for member in cluster if member is not upstream)
+    await asyncio.to_thread(move_leader, cluster, upstream if role == "leader" else other)
 
 
-class Load:
+class FailoverWorkload:
     """Writers that never repeat a key, and the events that a watcher has seen."""
 
     def __init__(self) -> None:
         self.acknowledged: dict[bytes, int] = {}
-        self.seen: list[tuple[int, bytes]] = []
-        self.failed, self.longest, self._last, self._numbers = 0, 0.0, monotonic(), count()
+        self.events: list[tuple[int, bytes]] = []
+        self.failed, self.longest_pause, self._last_write_at, self._numbers = (
+            0,
+            0.0,
+            monotonic(),
+            count(),
+        )
 
-    async def write(self, caller: Caller) -> None:
+    async def write_forever(self, client: RpcClient) -> None:
         while True:
             key = b"k%d" % next(self._numbers)
             try:
-                self.acknowledged[key] = await caller.put(key)
+                self.acknowledged[key] = await client.put(key)
             except RpcError:
                 self.failed += 1
                 await asyncio.sleep(0.05)
             else:
-                self.longest = max(self.longest, monotonic() - self._last)
-                self._last = monotonic()
+                self.longest_pause = max(self.longest_pause, monotonic() - self._last_write_at)
+                self._last_write_at = monotonic()
 
-    async def more(self, writes: int) -> None:
+    async def wait_for_writes(self, writes: int) -> None:
         goal = len(self.acknowledged) + writes
-        await until(lambda: len(self.acknowledged) >= goal)
+        await poll_until(lambda: len(self.acknowledged) >= goal)
 
-    async def watch(self, caller: Caller, *, resumes: bool) -> None:
+    async def watch_forever(self, client: RpcClient, *, resumes: bool) -> None:
         while True:
             try:
-                start = self.seen[-1][0] + 1 if self.seen else 1
-                stream = await caller.watch(b"k", range_end=b"l", start_revision=start)
+                start = self.events[-1][0] + 1 if self.events else 1
+                stream = await client.watch(b"k", range_end=b"l", start_revision=start)
                 while True:
-                    response = await stream.next()
+                    response = await stream.receive()
                     assert response.events, response
-                    self.seen += [(one.kv.mod_revision, one.kv.key) for one in response.events]
+                    self.events += [
+                        (event.kv.mod_revision, event.kv.key) for event in response.events
+                    ]
             except RpcError:
                 assert resumes, "the stream through the proxy has ended"
                 await asyncio.sleep(0.05)
 
-    async def check(self, survivor: Member) -> None:
-        async with Caller(survivor) as caller:
-            last = await caller.put(b"k-last")
-            found = await caller("Range", key=b"k", range_end=b"l", revision=last)
-        assert {kv.version for kv in found.kvs} == {1}, "a write was applied twice"
-        stored = {kv.key: kv.mod_revision for kv in found.kvs}
+    async def verify_writes_and_events(self, survivor: MemberProcess) -> None:
+        async with RpcClient(survivor) as client:
+            last = await client.put(b"k-last")
+            response = await client("Range", key=b"k", range_end=b"l", revision=last)
+        assert {kv.version for kv in response.kvs} == {1}, "a write was applied twice"
+        stored = {kv.key: kv.mod_revision for kv in response.kvs}
         assert self.acknowledged.items() <= stored.items()
-        await eventually(lambda: self.seen[-1][0] >= last, "the last event")
+        await eventually(lambda: self.events[-1][0] >= last, "the last event")
         expected = sorted((revision, key) for key, revision in stored.items())
-        assert [event for event in self.seen if event[0] <= last] == expected
+        assert [event for event in self.events if event[0] <= last] == expected
 
 
 @pytest.mark.parametrize(
     ("command", "role", "failure"),
     [
-        pytest.param(*case, marks=() if case in DEFAULT else pytest.mark.long)
+        pytest.param(*case, marks=() if case in DEFAULT_CASES else pytest.mark.long)
         for case in product(
             ("gateway", "grpc-proxy"), ("leader", "follower"), ("SIGKILL", "SIGSTOP")
         )
     ],
 )
 @pytest.mark.slow
-@story
-async def test_the_member_in_use_fails(
+@async_test
+async def test_failover_loses_no_writes_or_events(
     members: MemberFactory, pytestconfig: pytest.Config, *, command: str, role: str, failure: str
 ) -> None:
     long = pytestconfig.getoption("long")
-    cluster, load, writes = three(members), Load(), 1500 if long else 150
+    cluster, workload, writes = (
+        start_three_members(members),
+        FailoverWorkload(),
+        1500 if long else 150,
+    )
     # The gateway knows nothing about calls, so its clients have to notice a member that hangs.
     limits = Limits(keepalive_interval=6.0, keepalive_timeout=2.0, handshake_timeout=2.0)
-    caller = Caller(front(members, command, cluster), limits=limits)
-    async with caller, asyncio.TaskGroup() as group:
-        watching = group.create_task(load.watch(caller, resumes=command == "gateway"))
-        used = await in_use(cluster)
-        await arrange(cluster, used, role)
-        writers = [group.create_task(load.write(caller)) for _ in range(16)]
-        await load.more(writes)
-        assert used.process is not None
-        used.process.send_signal(signal.Signals[failure])
-        await load.more(writes)
+    client = RpcClient(start_gateway_or_proxy(members, command, cluster), limits=limits)
+    async with client, asyncio.TaskGroup() as group:
+        watch_task = group.create_task(workload.watch_forever(client, resumes=command == "gateway"))
+        upstream = await find_upstream_member(cluster)
+        await assign_raft_role(cluster, upstream, role)
+        writers = [group.create_task(workload.write_forever(client)) for _ in range(16)]
+        await workload.wait_for_writes(writes)
+        assert upstream.process is not None
+        upstream.process.send_signal(signal.Signals[failure])
+        await workload.wait_for_writes(writes)
         for writer in writers:
             writer.cancel()
-        await load.check(next(member for member in cluster if member is not used))
-        watching.cancel()
+        await workload.verify_writes_and_events(
+            next(member for member in cluster if member is not upstream)
+        )
+        watch_task.cancel()
     print(
-        f"{command}, {role}, {failure}: {len(load.acknowledged)} acknowledged, {load.failed}"
-        f" failed, {len(load.seen)} events, longest pause {load.longest:.1f} s"
+        f"{command}, {role}, {failure}: {len(workload.acknowledged)} acknowledged, {workload.failed}"
+        f" failed, {len(workload.events)} events, longest pause {workload.longest_pause:.1f} s"
     )
 
 
-async def in_use(cluster: list[Member]) -> Member:
-    await eventually(lambda: any(metric(member, WATCHERS) for member in cluster), "a watcher")
-    [used] = [member for member in cluster if metric(member, WATCHERS)]
-    return used
+async def find_upstream_member(cluster: list[MemberProcess]) -> MemberProcess:
+    await eventually(
+        lambda: any(read_metric(member, WATCHER_COUNT_METRIC) for member in cluster), "a watcher"
+    )
+    [upstream] = [member for member in cluster if read_metric(member, WATCHER_COUNT_METRIC)]
+    return upstream
 
 
 @pytest.mark.slow
-@story
-async def test_a_lease_is_renewed_before_probes_notice_a_hung_member(
+@async_test
+async def test_lease_is_renewed_before_probes_detect_hung_member(
     members: MemberFactory,
 ) -> None:
-    cluster = three(members)
-    proxy = proxy_for(members, cluster)
-    async with Caller(proxy) as caller:
-        await caller.watch(b"shows which member is in use")
-        used = await in_use(cluster)
-        await arrange(cluster, used, "follower")
-        lease = (await caller("LeaseGrant", TTL=60)).ID
-        assert used.process is not None
-        used.process.send_signal(signal.SIGSTOP)
-        assert (await caller("LeaseKeepAlive", ID=lease)).TTL == 60
+    cluster = start_three_members(members)
+    proxy = start_grpc_proxy(members, cluster)
+    async with RpcClient(proxy) as client:
+        await client.watch(b"shows which member is in use")
+        upstream = await find_upstream_member(cluster)
+        await assign_raft_role(cluster, upstream, "follower")
+        lease = (await client("LeaseGrant", TTL=60)).ID
+        assert upstream.process is not None
+        upstream.process.send_signal(signal.SIGSTOP)
+        assert (await client("LeaseKeepAlive", ID=lease)).TTL == 60
         assert "member failed" in proxy.log_text()
-        used.kill()
+        upstream.kill()
 
 
 @pytest.mark.slow
-@story
-async def test_a_watch_is_created_while_the_member_fails(members: MemberFactory) -> None:
-    cluster = three(members)
-    proxy = proxy_for(members, cluster)
-    async with Caller(proxy) as caller:
-        stream = await caller.watch(b"first")
-        used = await in_use(cluster)
-        await arrange(cluster, used, "follower")
-        assert used.process is not None
-        used.process.send_signal(signal.SIGSTOP)
+@async_test
+async def test_watch_creation_survives_member_failure(members: MemberFactory) -> None:
+    cluster = start_three_members(members)
+    proxy = start_grpc_proxy(members, cluster)
+    async with RpcClient(proxy) as client:
+        stream = await client.watch(b"first")
+        upstream = await find_upstream_member(cluster)
+        await assign_raft_role(cluster, upstream, "follower")
+        assert upstream.process is not None
+        upstream.process.send_signal(signal.SIGSTOP)
         stream.send(create_request={"key": b"second"})
         received = 'grpc_server_msg_received_total{grpc_method="Watch".*'
-        await eventually(lambda: metric(proxy, received) == 2, "the request")
-        used.kill()
-        assert (await stream.next()).watch_id == 1
-        await watchers(await in_use([one for one in cluster if one is not used]), 2)
-        assert await stream.revisions(await caller.put(b"second")) == [2]
+        await eventually(lambda: read_metric(proxy, received) == 2, "the request")
+        upstream.kill()
+        assert (await stream.receive()).watch_id == 1
+        await wait_for_watcher_count(
+            await find_upstream_member([member for member in cluster if member is not upstream]), 2
+        )
+        assert await stream.collect_revisions(await client.put(b"second")) == [2]
 
 
 @pytest.mark.slow
-@story
-async def test_streams_outlast_a_time_without_a_quorum(members: MemberFactory) -> None:
+@async_test
+async def test_watch_streams_survive_quorum_loss(members: MemberFactory) -> None:
     """A watch that was opened again would find its revision compacted."""
-    survivor, *others = three(members)
-    async with Caller(proxy_for(members, [survivor])) as caller:
-        quiet = await caller.watch(b"quiet")
-        await watchers(survivor, 1)
-        needing_leader = await caller.watching(LEADER)
-        await needing_leader.create(b"quiet")
+    survivor, *others = start_three_members(members)
+    async with RpcClient(start_grpc_proxy(members, [survivor])) as client:
+        quiet = await client.watch(b"quiet")
+        await wait_for_watcher_count(survivor, 1)
+        leader_stream = await client.open_watch_stream(REQUIRE_LEADER)
+        await leader_stream.create_watch(b"quiet")
         for _ in range(5):
-            revision = await caller.put(b"other")
-        await caller("Compact", revision=revision)
+            revision = await client.put(b"other")
+        await client("Compact", revision=revision)
         for member in others:
             member.kill()
         with pytest.raises(RpcError, match="no leader"):
-            await needing_leader.next()
-        await asyncio.to_thread(start_all, others)
-        written = await caller.put(b"quiet")
-        assert await quiet.revisions(written) == [written]
+            await leader_stream.receive()
+        await asyncio.to_thread(start_members, others)
+        written = await client.put(b"quiet")
+        assert await quiet.collect_revisions(written) == [written]
 
 
 @pytest.mark.slow
-@story
-async def test_a_dead_connection_to_the_only_member_is_replaced(members: MemberFactory) -> None:
-    member, relays = single(members), []
+@async_test
+async def test_dead_connection_to_only_member_is_replaced(members: MemberFactory) -> None:
+    member, relays = start_single_member(members), []
 
-    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        async def copy(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
+    async def relay_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def copy_bytes(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
             with closing(target):
                 while data := await source.read(1 << 16):
                     target.write(data)
 
         from_member, to_member = await asyncio.open_connection("127.0.0.1", member.client_port)
         relays.append(writer.transport)
-        await asyncio.gather(copy(reader, to_member), copy(from_member, writer))
+        await asyncio.gather(copy_bytes(reader, to_member), copy_bytes(from_member, writer))
 
-    async with await asyncio.start_server(relay, "127.0.0.1", 0) as firewall:
+    async with await asyncio.start_server(relay_connection, "127.0.0.1", 0) as firewall:
         endpoints = f"--endpoints=127.0.0.1:{firewall.sockets[0].getsockname()[1]}"
-        proxy = prepare(members, "grpc-proxy", endpoints).start()
-        async with Caller(proxy) as caller, Caller(member) as direct:
-            stream = await caller.watch(b"k")
-            await watchers(member, 1)
+        proxy = create_proxy_process(members, "grpc-proxy", endpoints).start()
+        async with RpcClient(proxy) as client, RpcClient(member) as direct:
+            stream = await client.watch(b"k")
+            await wait_for_watcher_count(member, 1)
             relays[0].pause_reading()  # type: ignore[attr-defined]
             await eventually(lambda: "does not respond" in proxy.log_text(), "the detection")
-            assert await stream.revisions(await direct.put(b"k")) == [2]
+            assert await stream.collect_revisions(await direct.put(b"k")) == [2]
         proxy.kill()
         for transport in relays:
             transport.abort()

@@ -8,18 +8,18 @@ from uuid import uuid4
 import pytest
 
 from kvorum import Client
-from tests.harness.member import Member
+from tests.harness.member import MemberProcess
 from tests.harness.stores import (  # noqa: F401 - fixtures
+    shared_server_etcd35,
+    shared_server_etcd37,
+    shared_server_factory,
+    shared_server_kvorum,
     store,
-    store_factory,
-    store_of_etcd35,
-    store_of_etcd37,
-    store_of_ours,
 )
 
 
 @pytest.fixture
-def db(store: Member) -> Iterator[Client]:  # noqa: F811
+def db(store: MemberProcess) -> Iterator[Client]:  # noqa: F811
     with Client(store.endpoint, timeout=30) as client:  # the machine may be busy
         yield client
 

@@ -6,12 +6,12 @@ import subprocess
 
 import pytest
 
-from kvorum import Busy, Client
+from kvorum import Client, WaitTimeout
 from kvorum.recipes import Barrier, Queue, ReadWriteLock
-from tests.harness.member import Member
-from tests.harness.portable import python
+from tests.harness.member import MemberProcess
+from tests.harness.portable import make_python_command
 
-HOLDER = """
+HOLDER_SCRIPT = """
 import sys, threading
 from kvorum import Client
 from kvorum.recipes import Barrier, Queue, ReadWriteLock
@@ -28,12 +28,14 @@ with ReadWriteLock(db, f"{name}/lock").write(ttl=1), Queue(db, f"{name}/queue").
 """
 
 
-def test_a_holder_dies(store: Member, db: Client, name: str) -> None:
+def test_killed_process_releases_lock_job_and_barrier_slot(
+    store: MemberProcess, db: Client, name: str
+) -> None:
     lock = ReadWriteLock(db, f"{name}/lock")
     queue = Queue(db, f"{name}/queue")
     queue.put("mail")
     process = subprocess.Popen(
-        [*python(HOLDER), store.endpoint, name],
+        [*make_python_command(HOLDER_SCRIPT), store.endpoint, name],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -41,7 +43,7 @@ def test_a_holder_dies(store: Member, db: Client, name: str) -> None:
     with process:
         assert process.stdout is not None
         assert process.stdout.readline() == "mail\n"
-        with pytest.raises(Busy), lock.read(timeout=0):
+        with pytest.raises(WaitTimeout), lock.read(timeout=0):
             raise AssertionError
         process.kill()
     with lock.write(timeout=20), queue.take(timeout=20) as job:

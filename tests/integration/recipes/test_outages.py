@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from kvorum import AsyncClient, Busy, Client, OutcomeUnknown, Unavailable
+from kvorum import AsyncClient, Client, OutcomeUnknown, Unavailable, WaitTimeout
 from kvorum.client.methods import TXN
-from kvorum.client.session import Send
+from kvorum.client.session import SendStep
 from kvorum.common.errors import Code
 from kvorum.common.h2.core.status import RpcError
 from kvorum.recipes import (
@@ -32,110 +32,114 @@ from kvorum.testing import Factory, Member
 from tests.harness.wait import wait_for
 
 
-def enter(block: AbstractContextManager[object]) -> None:
-    with block:
+def enter_and_exit(context: AbstractContextManager[object]) -> None:
+    with context:
         pass
 
 
-def rebalance(db: Client[Any], name: str, **timeout: Any) -> None:
-    with Partitions(db, name, 2).join(**timeout) as share:
-        assert len(share.rebalance(**timeout)) == 2
+def join_and_rebalance(db: Client[Any], name: str, **timeout: Any) -> None:
+    with Partitions(db, name, 2).join(**timeout) as assignment:
+        assert len(assignment.rebalance(**timeout)) == 2
 
 
-CALLS: dict[str, Callable[..., object]] = {
-    "semaphore": lambda db, name, **t: enter(Semaphore(db, name, 1).take(**t)),
-    "read": lambda db, name, **t: enter(ReadWriteLock(db, name).read(**t)),
-    "write": lambda db, name, **t: enter(ReadWriteLock(db, name).write(**t)),
+RECIPE_CALLS: dict[str, Callable[..., object]] = {
+    "semaphore": lambda db, name, **t: enter_and_exit(Semaphore(db, name, 1).take(**t)),
+    "read": lambda db, name, **t: enter_and_exit(ReadWriteLock(db, name).read(**t)),
+    "write": lambda db, name, **t: enter_and_exit(ReadWriteLock(db, name).write(**t)),
     "barrier": lambda db, name, **t: Barrier(db, name, 1).wait(**t),
     "count": lambda db, name, **t: Queue(db, name).count(**t),
     "counter": lambda db, name, **t: Counter(db, name).add(**t),
     "rate": lambda db, name, **t: RateLimiter(db, name, 1, per=60).wait(**t),
-    "partitions": rebalance,
+    "partitions": join_and_rebalance,
 }
 
 
 @pytest.fixture
 def member(kvorum_factory: Factory) -> Iterator[Member]:
-    with kvorum_factory.member() as made:
-        yield made
+    with kvorum_factory.member() as member:
+        yield member
 
 
 # --- clients and names --------------------------------------------------------------------------
 
 
 @dataclass
-class Mail:
+class MailJob:
     to: str
 
 
-def test_typed_clients(db: Client, name: str) -> None:
-    for kind, call in CALLS.items():
-        call(db.typed(Mail), f"{name}/{kind}", timeout=20)
-    mails = Queue(db.typed(Mail), name)
-    mails.put(Mail("ada"))
+def test_recipes_accept_typed_clients(db: Client, name: str) -> None:
+    for kind, call in RECIPE_CALLS.items():
+        call(db.typed(MailJob), f"{name}/{kind}", timeout=20)
+    mails = Queue(db.typed(MailJob), name)
+    mails.put(MailJob("ada"))
     with mails.take() as job:
-        assert job.value == Mail("ada")
+        assert job.value == MailJob("ada")
 
 
-@pytest.mark.parametrize("kind", CALLS)
-def test_an_empty_name(kind: str) -> None:
+@pytest.mark.parametrize("kind", RECIPE_CALLS)
+def test_empty_name_is_rejected(kind: str) -> None:
     with pytest.raises(ValueError, match="name must not be empty"):
-        CALLS[kind](Client("127.0.0.1:1"), "")
+        RECIPE_CALLS[kind](Client("127.0.0.1:1"), "")
 
 
 # --- outages ------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("kind", CALLS)
-def test_a_wrong_address_does_not_hang(kind: str) -> None:
+@pytest.mark.parametrize("kind", RECIPE_CALLS)
+def test_wrong_address_raises_unavailable(kind: str) -> None:
     with Client("127.0.0.1:1", timeout=0.1) as db, pytest.raises(Unavailable, match=":1:"):
-        CALLS[kind](db, "a")
+        RECIPE_CALLS[kind](db, "a")
 
 
-def test_a_timeout_applies_during_an_outage(member: Member) -> None:
-    calls = [*CALLS.values(), lambda db, name, **t: enter(db.lock(name, **t))]
+def test_timeout_applies_during_outage(member: Member) -> None:
+    calls = [*RECIPE_CALLS.values(), lambda db, name, **t: enter_and_exit(db.lock(name, **t))]
     with Client(member.endpoint, timeout=60) as db:
         db.revision()
         member.kill()
         for call in calls:
             for timeout in (0, 0.1):
-                began = monotonic()
+                started_at = monotonic()
                 with pytest.raises(Unavailable, match=member.endpoint):
                     call(db, "a", timeout=timeout)
-                assert monotonic() - began < 10
+                assert monotonic() - started_at < 10
 
 
-def test_calls_wait_for_a_server(member: Member, caplog: pytest.LogCaptureFixture) -> None:
-    with Client(member.endpoint, timeout=0.5) as db, ThreadPoolExecutor(len(CALLS)) as pool:
+def test_calls_wait_for_server_restart(member: Member, caplog: pytest.LogCaptureFixture) -> None:
+    with Client(member.endpoint, timeout=0.5) as db, ThreadPoolExecutor(len(RECIPE_CALLS)) as pool:
         db.with_options(timeout=30).revision()
         member.kill()
-        calls = [pool.submit(call, db, kind, timeout=60) for kind, call in CALLS.items()]
-        wait_for(lambda: caplog.text.count("waiting for a server") >= len(CALLS), "warnings")
+        calls = [pool.submit(call, db, kind, timeout=60) for kind, call in RECIPE_CALLS.items()]
+        wait_for(lambda: caplog.text.count("waiting for a server") >= len(RECIPE_CALLS), "warnings")
         member.restart()
         for call in calls:
             call.result()
 
 
-def test_waiters_outlast_their_leases(member: Member, caplog: pytest.LogCaptureFixture) -> None:
+def test_waiters_survive_lease_expiry(member: Member, caplog: pytest.LogCaptureFixture) -> None:
     """They line up again, and are not notified of a loss, because they held nothing."""
-    told: list[None] = []
-    how: dict[str, Any] = {"ttl": 1, "timeout": 60, "on_lost": lambda: told.append(None)}
+    loss_notices: list[None] = []
+    options: dict[str, Any] = {
+        "ttl": 1,
+        "timeout": 60,
+        "on_lost": lambda: loss_notices.append(None),
+    }
 
-    async def take() -> None:
+    async def acquire_semaphore() -> None:
         async with (
             AsyncClient(member.endpoint, timeout=0.3) as other,
-            AsyncSemaphore(other, "line", 1).take(**how),
+            AsyncSemaphore(other, "line", 1).take(**options),
         ):
             pass
 
     with Client(member.endpoint, timeout=30) as db, ThreadPoolExecutor(4) as pool:
-        hasty = db.with_options(timeout=0.5)
+        short_timeout_db = db.with_options(timeout=0.5)
         db.put("line/holder", "")
         calls = [
-            pool.submit(enter, hasty.lock("line", **how)),
-            pool.submit(enter, Semaphore(hasty, "line", 1).take(**how)),
-            pool.submit(asyncio.run, take()),
-            pool.submit(Barrier(hasty, "meet", 2).wait, ttl=1, timeout=60),
+            pool.submit(enter_and_exit, short_timeout_db.lock("line", **options)),
+            pool.submit(enter_and_exit, Semaphore(short_timeout_db, "line", 1).take(**options)),
+            pool.submit(asyncio.run, acquire_semaphore()),
+            pool.submit(Barrier(short_timeout_db, "meet", 2).wait, ttl=1, timeout=60),
         ]
         wait_for(lambda: db.count() == 5, "all waiters")
         member.kill()
@@ -145,24 +149,24 @@ def test_waiters_outlast_their_leases(member: Member, caplog: pytest.LogCaptureF
         db.delete("line/holder")
         number = Barrier(db, "meet", 2).wait(timeout=60)
         assert [call.result() for call in calls] == [None, None, None, 1 - number]
-    assert told == []
+    assert loss_notices == []
 
 
-def test_a_party_learns_that_it_was_released_while_it_was_away(
+def test_barrier_party_detects_missed_release(
     db: Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It is released and its key is deleted, both before it looks. It must not arrive again."""
     send = db._transport._send
 
-    def release_and_delete(request: Send) -> Any:
-        answer = send(request)
+    def release_and_delete(request: SendStep) -> Any:
+        response = send(request)
         monkeypatch.undo()
         if keys := [entry.key for entry in db.range(prefix=f"{name}/")]:
             assert Barrier(db, name, 2).wait(timeout=20) == 1
             db.delete(keys[0])
         else:
             monkeypatch.setattr(db._transport, "_send", release_and_delete)
-        return answer
+        return response
 
     monkeypatch.setattr(db._transport, "_send", release_and_delete)
     assert Barrier(db, name, 2).wait(timeout=5) == 0
@@ -171,114 +175,124 @@ def test_a_party_learns_that_it_was_released_while_it_was_away(
 # --- lost responses -----------------------------------------------------------------------------
 
 
-class Loss:
-    """Loses the response to a client's transaction with this number. If ``is_late``, the request is
-    held back too, and arrives when `deliver` is called."""
+class ResponseDropper:
+    """Loses the response to a client's transaction with this number. If ``delay_request``, the request is
+    held back too, and arrives when `deliver_delayed_request` is called."""
 
-    def __init__(self, db: Client, number: int, *, is_late: bool) -> None:
-        self.happened = False
-        self.meanwhile: Callable[[], object] = lambda: None
-        self._left, self._is_late = number, is_late
-        self._held: Send | None = None
+    def __init__(self, db: Client, txn_index: int, *, delay_request: bool) -> None:
+        self.has_dropped = False
+        self.on_drop: Callable[[], object] = lambda: None
+        self._remaining, self._delay_request = txn_index, delay_request
+        self._delayed_request: SendStep | None = None
         self._send = db._transport._send
-        db._transport._send = self._lossy  # type: ignore[method-assign]
+        db._transport._send = self._send_or_drop  # type: ignore[method-assign]
 
-    def _lossy(self, send: Send) -> Any:
-        self._left -= send.path == TXN.path
-        if self._left >= 0 or self.happened:
-            return self._send(send)
-        self.happened = True
-        if self._is_late:
-            self._held = send
+    def _send_or_drop(self, request: SendStep) -> Any:
+        self._remaining -= request.path == TXN.path
+        if self._remaining >= 0 or self.has_dropped:
+            return self._send(request)
+        self.has_dropped = True
+        if self._delay_request:
+            self._delayed_request = request
         else:
-            self._send(send)
-        self.meanwhile()
+            self._send(request)
+        self.on_drop()
         raise RpcError(Code.UNAVAILABLE, "the response was lost")
 
-    def deliver(self) -> None:
-        if self._held is not None:
+    def deliver_delayed_request(self) -> None:
+        if self._delayed_request is not None:
             with suppress(RpcError):  # its lease may have ended
-                self._send(self._held)
+                self._send(self._delayed_request)
 
 
-def queue_story(db: Client, name: str, loss: Loss) -> None:
+def run_queue_scenario(db: Client, name: str, dropper: ResponseDropper) -> None:
     queue = Queue(db, name)
     queue.put("mail")
     with queue.take(timeout=20) as job:
         assert (job.text, job.attempt) == ("mail", 1)
-    loss.deliver()
+    dropper.deliver_delayed_request()
     assert queue.count() == 0
 
 
-def counter_story(db: Client, name: str, loss: Loss) -> None:
+def run_counter_scenario(db: Client, name: str, dropper: ResponseDropper) -> None:
     counter = Counter(db, name)
     numbers = []
-    loss.meanwhile = lambda: numbers.append(counter.add())
+    dropper.on_drop = lambda: numbers.append(counter.add())
     numbers.append(counter.add())
-    loss.deliver()
+    dropper.deliver_delayed_request()
     assert sorted(numbers) == list(range(1, int(db.get(f"{name}/value", default="0").text) + 1))
 
 
-def semaphore_story(db: Client, name: str, loss: Loss) -> None:
-    with Semaphore(db, name, 1).take(timeout=20) as place:
-        loss.deliver()
-        assert db.get(place.entry.key) == place.entry
+def run_semaphore_scenario(db: Client, name: str, dropper: ResponseDropper) -> None:
+    with Semaphore(db, name, 1).take(timeout=20) as claim:
+        dropper.deliver_delayed_request()
+        assert db.get(claim.entry.key) == claim.entry
 
 
-def rate_story(db: Client, name: str, loss: Loss) -> None:
+def run_rate_limiter_scenario(db: Client, name: str, dropper: ResponseDropper) -> None:
     permits = 0
     for _ in range(3):
-        with suppress(Busy, Unavailable):
+        with suppress(WaitTimeout, Unavailable):
             RateLimiter(db, name, 2, per=60).wait(timeout=0)
             permits += 1
     assert 1 <= permits <= 2
 
 
-def partitions_story(db: Client, name: str, loss: Loss) -> None:
+def run_partitions_scenario(db: Client, name: str, dropper: ResponseDropper) -> None:
     partitions = Partitions(db, name, 2)
-    with partitions.join() as share:
-        share.rebalance()
+    with partitions.join() as assignment:
+        assignment.rebalance()
         with partitions.join():
-            assert len(share.rebalance()) == 1
-        own = share.rebalance()
-        loss.deliver()
-        assert [one.entry for one in own] == list(db.range(prefix=f"{name}/owners/"))
+            assert len(assignment.rebalance()) == 1
+        owned = assignment.rebalance()
+        dropper.deliver_delayed_request()
+        assert [partition.entry for partition in owned] == list(db.range(prefix=f"{name}/owners/"))
 
 
-def barrier_story(db: Client, name: str, loss: Loss) -> None:
+def run_barrier_scenario(db: Client, name: str, dropper: ResponseDropper) -> None:
     assert Barrier(db, name, 1).wait(timeout=20) == 0
 
 
-@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize("delay_request", [False, True])
 @pytest.mark.parametrize(
-    "story",
-    [queue_story, counter_story, semaphore_story, rate_story, partitions_story, barrier_story],
+    "scenario",
+    [
+        run_queue_scenario,
+        run_counter_scenario,
+        run_semaphore_scenario,
+        run_rate_limiter_scenario,
+        run_partitions_scenario,
+        run_barrier_scenario,
+    ],
 )
-def test_each_response_is_lost(
-    db: Client, name: str, story: Callable[[Client, str, Loss], None], is_late: bool
+def test_recipe_tolerates_loss_of_any_txn_response(
+    db: Client,
+    name: str,
+    scenario: Callable[[Client, str, ResponseDropper], None],
+    delay_request: bool,
 ) -> None:
     db.revision()
-    for number in count():
-        loss = Loss(db, number, is_late=is_late)
-        story(db, f"{name}/{number}", loss)
+    for txn_index in count():
+        dropper = ResponseDropper(db, txn_index, delay_request=delay_request)
+        scenario(db, f"{name}/{txn_index}", dropper)
         del db._transport._send
-        if not loss.happened:
+        if not dropper.has_dropped:
             break
-    assert number > 1
+    assert txn_index > 1
 
 
-def test_a_job_that_is_done_before_its_producer_knows_of_it(db: Client, name: str) -> None:
+def test_job_completed_before_put_is_confirmed_is_not_duplicated(db: Client, name: str) -> None:
     queue = Queue(db, name)
-    loss = Loss(db, 1, is_late=False)
-    loss.meanwhile = lambda: enter(queue.take(timeout=0))
+    dropper = ResponseDropper(db, 1, delay_request=False)
+    dropper.on_drop = lambda: enter_and_exit(queue.take(timeout=0))
     queue.put("mail")
-    assert loss.happened
+    assert dropper.has_dropped
     assert queue.count() == 0
 
 
-def test_an_outcome_that_was_compacted_is_unknown(member: Member) -> None:
+def test_lost_response_after_compaction_raises_outcome_unknown(member: Member) -> None:
     with Client(member.endpoint) as db:
-        loss = Loss(db, 1, is_late=False)
-        loss.meanwhile = lambda: (db.put("a", ""), db.put("a", ""), member.compact())
+        dropper = ResponseDropper(db, 1, delay_request=False)
+        dropper.on_drop = lambda: (db.put("a", ""), db.put("a", ""), member.compact())
         with pytest.raises(OutcomeUnknown):
             Counter(db, "counter").add()

@@ -9,126 +9,126 @@ from itertools import chain
 
 import pytest
 
-from kvorum import AsyncClient, Client, Lost, Put
+from kvorum import AsyncClient, Client, LeaseLost, Put
 from kvorum.recipes import AsyncQueue, Queue
 from kvorum.testing import Factory
-from tests.harness.crowd import together, together_async
-from tests.harness.member import Member
+from tests.harness.crowd import run_clients_in_tasks, run_clients_in_threads
+from tests.harness.member import MemberProcess
 from tests.harness.wait import wait_for
 
 JOBS = [str(number) for number in range(30)]
-STOP = "stop"
+STOP_JOB = "stop"
 
 
-def test_each_job_is_done_once(store: Member, db: Client, name: str) -> None:
+def test_each_job_is_processed_once(store: MemberProcess, db: Client, name: str) -> None:
     """Some jobs arrive while the workers wait. A lost wake-up ends in a timeout."""
     queue = Queue(db, name)
 
-    def work(db: Client, _: int) -> list[str]:
+    def run_worker(db: Client, _: int) -> list[str]:
         queue = Queue(db, name)
-        done: list[str] = []
-        while STOP not in done:
+        processed: list[str] = []
+        while STOP_JOB not in processed:
             with queue.take(timeout=20) as job:
                 assert job.attempt == 1
-                done.append(job.text)
-        return done[:-1]
+                processed.append(job.text)
+        return processed[:-1]
 
     with ThreadPoolExecutor(1) as pool:
-        working = pool.submit(together, store.endpoint, work, range(3))
+        workers = pool.submit(run_clients_in_threads, store.endpoint, run_worker, range(3))
         assert queue.put_many(JOBS[:10]) == 10
         for job in JOBS[10:]:
             queue.put(job)
         wait_for(lambda: queue.count() == 0, "empty queue", timeout=15)
-        queue.put_many([STOP] * 3)
-        done = working.result()
-    assert sorted(chain(*done), key=int) == JOBS
+        queue.put_many([STOP_JOB] * 3)
+        processed = workers.result()
+    assert sorted(chain(*processed), key=int) == JOBS
     assert db.count(prefix=f"{name}/") == 0
 
 
-def test_each_job_is_done_once_async(store: Member, name: str) -> None:
-    async def work(db: AsyncClient, number: int) -> None:
+def test_each_job_is_processed_once_async(store: MemberProcess, name: str) -> None:
+    async def run_worker(db: AsyncClient, number: int) -> None:
         queue = AsyncQueue(db, name)
         if number == 0:
             for job in JOBS:
                 await queue.put(job)
-            await asyncio.to_thread(wait_for, lambda: len(done) >= len(JOBS), "last job")
-            await queue.put_many([STOP] * 3)
+            await asyncio.to_thread(wait_for, lambda: len(processed) >= len(JOBS), "last job")
+            await queue.put_many([STOP_JOB] * 3)
             return
         while True:
             async with queue.take(timeout=20) as job:
-                if job.text == STOP:
+                if job.text == STOP_JOB:
                     return
-                done.append(job.text)
+                processed.append(job.text)
 
-    done: list[str] = []
-    together_async(store.endpoint, work, range(4))
-    assert sorted(done, key=int) == JOBS
+    processed: list[str] = []
+    run_clients_in_tasks(store.endpoint, run_worker, range(4))
+    assert sorted(processed, key=int) == JOBS
 
 
-def test_in_order(store: Member, db: Client, name: str) -> None:
+def test_jobs_are_taken_in_fifo_order(store: MemberProcess, db: Client, name: str) -> None:
     """Whichever client puts them."""
     with Client(store.endpoint) as other:
-        for one, job in zip([db, other] * 5, JOBS[:10], strict=True):
-            Queue(one, name).put(job)
+        for client, job in zip([db, other] * 5, JOBS[:10], strict=True):
+            Queue(client, name).put(job)
     queue = Queue(db, name)
     assert queue.count() == 10
-    for wanted in JOBS[:10]:
+    for expected in JOBS[:10]:
         with queue.take(timeout=0) as job:
-            assert job.text == wanted
+            assert job.text == expected
     with pytest.raises(TimeoutError), queue.take(timeout=0):
         raise AssertionError
 
 
-def test_more_jobs_than_fit_into_a_transaction(kvorum_factory: Factory) -> None:
+def test_put_many_splits_jobs_across_transactions(kvorum_factory: Factory) -> None:
     jobs = [b"%d" % number for number in range(300)] + [bytes(600_000)] * 3
     with kvorum_factory.member(max_txn_ops=50) as member, Client(member.endpoint) as db:
         assert Queue(db, "a").put_many(jobs) == len(jobs)
         assert [entry.value for entry in db.range(prefix="a/jobs/")] == jobs
 
 
-def test_a_job_that_fails_comes_back(db: Client, name: str) -> None:
+def test_failed_job_is_redelivered(db: Client, name: str) -> None:
     """To one who waits for it."""
     queue = Queue(db, name)
     queue.put('{"to": "ada"}')
-    taken, others_wait = threading.Event(), threading.Event()
+    taken, others_waiting = threading.Event(), threading.Event()
 
-    def fail() -> None:
+    def fail_job() -> None:
         with queue.take():
             taken.set()
-            assert others_wait.wait(20)
+            assert others_waiting.wait(20)
             raise ZeroDivisionError
 
-    def do() -> tuple[int, str]:
+    def process_job() -> tuple[int, str]:
         with queue.take(timeout=20) as job:
             return job.attempt, job.json()["to"]
 
     with ThreadPoolExecutor(2) as pool:
-        failing = pool.submit(fail)
+        failing = pool.submit(fail_job)
         assert taken.wait(20)
-        idle = pool.submit(do)
+        idle = pool.submit(process_job)
         with pytest.raises(TimeoutError), queue.take(timeout=0.3):
             raise AssertionError
-        others_wait.set()
+        others_waiting.set()
         with pytest.raises(ZeroDivisionError):
             failing.result()
         assert idle.result() == (2, "ada")
     assert queue.count() == 0
 
 
-def test_a_worker_that_is_late(db: Client, name: str) -> None:
+def test_worker_that_lost_its_claim_is_fenced(db: Client, name: str) -> None:
     """Its claim was lost, and another has done the job."""
     queue = Queue(db, name)
     queue.put("mail")
 
-    def be_late() -> None:
+    def finish_after_losing_claim() -> None:
         with queue.take() as job:
             db.delete(prefix=f"{name}/taken/")
-            with queue.take(timeout=0) as again:
-                assert again.attempt == 2
-                assert again.token > job.token
+            with queue.take(timeout=0) as retry:
+                assert retry.attempt == 2
+                assert retry.token > job.token
                 assert not db.commit(Put("result", "late"), when=job.entry)
-                assert db.commit(Put("result", "good"), when=again.entry)
+                assert db.commit(Put("result", "good"), when=retry.entry)
 
-    with pytest.raises(Lost):
-        be_late()
+    with pytest.raises(LeaseLost):
+        finish_after_losing_claim()
     assert queue.count() == 0

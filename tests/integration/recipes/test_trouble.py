@@ -18,11 +18,11 @@ from time import monotonic, process_time
 
 import pytest
 
-from kvorum import Busy, Client, Lost, Unavailable
+from kvorum import Client, LeaseLost, Unavailable, WaitTimeout
 from kvorum.recipes import (
+    Claim,
     Counter,
     Partitions,
-    Place,
     Queue,
     RateLimiter,
     ReadWriteLock,
@@ -30,13 +30,13 @@ from kvorum.recipes import (
 )
 from kvorum.testing import Cluster, Factory, Member, MemberError
 
-TTL = 2
-TIMEOUT = 1.5
+TTL_SECONDS = 2
+CLIENT_TIMEOUT_SECONDS = 1.5
 """The clients' timeout in seconds. Like the leases, it is shorter than some of the outages."""
-PLACES = 2
-PARTITIONS = 5
-LIMIT, PER = 3, 2.0
-RECOVERY = 120
+SEMAPHORE_PERMITS = 2
+PARTITION_COUNT = 5
+RATE_LIMIT, RATE_PERIOD_SECONDS = 3, 2.0
+RECOVERY_TIMEOUT_SECONDS = 120
 """Seconds in which all workers must finish after the last fault, even on a busy machine."""
 
 FAULTS = {
@@ -47,118 +47,129 @@ FAULTS = {
 
 
 @dataclass
-class Hold:
+class OwnershipInterval:
     """A time in which a worker believed that it held something. If the worker got Lost, the time
     ends when ``held`` was last true."""
 
-    what: str
+    resource: str
     start: float
     end: float
     lost: bool = False
 
 
-class Workers:
+class RecipeWorkload:
     """Each public method is one round of a worker's loop. They handle Lost, and no other error."""
 
     def __init__(self) -> None:
-        self.over = threading.Event()
-        self.holds: list[Hold] = []
+        self.stopping = threading.Event()
+        self.intervals: list[OwnershipInterval] = []
         self.jobs: list[str] = []
-        self.runs: dict[str, list[Hold]] = defaultdict(list)
-        self.numbers: list[int] = []
+        self.job_runs: dict[str, list[OwnershipInterval]] = defaultdict(list)
+        self.counter_values: list[int] = []
         self.permits: list[tuple[float, float]] = []
-        self._serial = count()
+        self._job_ids = count()
 
-    def _work(self, places: dict[str, Place], holds: list[Hold]) -> None:
+    def _simulate_work(self, claims: dict[str, Claim], intervals: list[OwnershipInterval]) -> None:
         """Work for a moment, and sometimes for longer than a lease lives."""
         start = monotonic()
-        until = start + (2 * TTL if random.random() < 0.04 else random.uniform(0, 0.4))
-        own = {what: Hold(what, start, start) for what in places}
-        holds += own.values()
+        deadline = start + (2 * TTL_SECONDS if random.random() < 0.04 else random.uniform(0, 0.4))
+        by_resource = {resource: OwnershipInterval(resource, start, start) for resource in claims}
+        intervals += by_resource.values()
         while True:
-            is_last = self.over.wait(0.1) or monotonic() > until
+            is_last = self.stopping.wait(0.1) or monotonic() > deadline
             now = monotonic()
-            for what, place in places.items():
-                if place.held:
-                    own[what].end = now
+            for resource, claim in claims.items():
+                if claim.held:
+                    by_resource[resource].end = now
             if is_last:
                 return
 
     @contextmanager
-    def _recorded(self) -> Iterator[list[Hold]]:
-        holds: list[Hold] = []
+    def _record_intervals(self) -> Iterator[list[OwnershipInterval]]:
+        intervals: list[OwnershipInterval] = []
         try:
-            yield holds
-        except Lost:
-            for hold in holds[-1:]:
-                hold.lost = True
-        self.holds += holds
+            yield intervals
+        except LeaseLost:
+            for interval in intervals[-1:]:
+                interval.lost = True
+        self.intervals += intervals
 
-    def _hold(self, what: str, taking: AbstractContextManager[Place]) -> None:
-        with self._recorded() as holds:
-            with taking as place:
-                self._work({what: place}, holds)
+    def _acquire_and_work(self, resource: str, context: AbstractContextManager[Claim]) -> None:
+        with self._record_intervals() as intervals:
+            with context as claim:
+                self._simulate_work({resource: claim}, intervals)
                 end = monotonic()
-            holds[0].end = end  # without Lost, all of the time counts, whatever ``held`` said
+            intervals[0].end = end  # without Lost, all of the time counts, whatever ``held`` said
 
-    def take(self, db: Client) -> None:
-        self._hold("semaphore", Semaphore(db, "semaphore", PLACES).take(ttl=TTL))
+    def use_semaphore(self, db: Client) -> None:
+        self._acquire_and_work(
+            "semaphore", Semaphore(db, "semaphore", SEMAPHORE_PERMITS).take(ttl=TTL_SECONDS)
+        )
 
-    def read(self, db: Client) -> None:
-        self._hold("read", ReadWriteLock(db, "files").read(ttl=TTL))
+    def use_read_lock(self, db: Client) -> None:
+        self._acquire_and_work("read", ReadWriteLock(db, "files").read(ttl=TTL_SECONDS))
 
-    def write(self, db: Client) -> None:
-        self._hold("write", ReadWriteLock(db, "files").write(ttl=TTL))
+    def use_write_lock(self, db: Client) -> None:
+        self._acquire_and_work("write", ReadWriteLock(db, "files").write(ttl=TTL_SECONDS))
 
-    def produce(self, db: Client) -> None:
-        job = str(next(self._serial))
+    def produce_job(self, db: Client) -> None:
+        job = str(next(self._job_ids))
         Queue(db, "jobs").put(job)
         self.jobs.append(job)
 
-    def consume(self, db: Client) -> None:
+    def consume_job(self, db: Client) -> None:
         # Only the timeout, which lets the worker see that the test is over, causes these errors.
         with (
-            suppress(Busy, Unavailable),
-            self._recorded() as holds,
-            Queue(db, "jobs").take(ttl=TTL, timeout=2 * TIMEOUT) as job,
+            suppress(WaitTimeout, Unavailable),
+            self._record_intervals() as intervals,
+            Queue(db, "jobs").take(ttl=TTL_SECONDS, timeout=2 * CLIENT_TIMEOUT_SECONDS) as job,
         ):
-            self._work({f"job {job.text}": job}, holds)
-            self.runs[job.text] += holds
+            self._simulate_work({f"job {job.text}": job}, intervals)
+            self.job_runs[job.text] += intervals
 
-    def add(self, db: Client) -> None:
-        self.numbers.append(Counter(db, "counter").add())
+    def increment_counter(self, db: Client) -> None:
+        self.counter_values.append(Counter(db, "counter").add())
 
-    def limit(self, db: Client) -> None:
+    def try_rate_limiter(self, db: Client) -> None:
         """Without waiting, because a short call shows precisely when it was counted."""
         start = monotonic()
-        with suppress(Busy, Unavailable):
-            RateLimiter(db, "rate", LIMIT, per=PER).wait(timeout=0)
+        with suppress(WaitTimeout, Unavailable):
+            RateLimiter(db, "rate", RATE_LIMIT, per=RATE_PERIOD_SECONDS).wait(timeout=0)
             self.permits.append((start, monotonic()))
 
-    def wait(self, db: Client) -> None:
+    def wait_for_rate_limiter(self, db: Client) -> None:
         start = monotonic()
-        RateLimiter(db, "rate", LIMIT, per=PER).wait()
+        RateLimiter(db, "rate", RATE_LIMIT, per=RATE_PERIOD_SECONDS).wait()
         self.permits.append((start, monotonic()))
 
-    def share(self, db: Client) -> None:
-        with self._recorded() as holds, Partitions(db, "parts", PARTITIONS).join(ttl=TTL) as share:
+    def use_partitions(self, db: Client) -> None:
+        with (
+            self._record_intervals() as intervals,
+            Partitions(db, "parts", PARTITION_COUNT).join(ttl=TTL_SECONDS) as assignment,
+        ):
             for _ in range(random.randint(1, 20)):
-                self._work({f"partition {one.number}": one for one in share.rebalance()}, holds)
-                if self.over.is_set():
+                self._simulate_work(
+                    {
+                        f"partition {partition.number}": partition
+                        for partition in assignment.rebalance()
+                    },
+                    intervals,
+                )
+                if self.stopping.is_set():
                     break
 
-    def start(self, step: Callable[[Client], None], cluster: Cluster) -> Future[int]:
+    def start_worker(self, step: Callable[[Client], None], cluster: Cluster) -> Future[int]:
         """Start a worker, which does one more round after the trouble. The result is the number of
         rounds. The thread is a daemon, so that a worker that hangs fails the test."""
         result: Future[int] = Future()
-        db = Client(*random.sample(cluster.endpoints, 3), timeout=TIMEOUT)
+        db = Client(*random.sample(cluster.endpoints, 3), timeout=CLIENT_TIMEOUT_SECONDS)
         db.with_options(timeout=30).revision()
 
-        def run() -> None:
+        def run_worker() -> None:
             rounds = 1
             try:
                 with db:
-                    while not self.over.wait(random.uniform(0, 1)):
+                    while not self.stopping.wait(random.uniform(0, 1)):
                         step(db)
                         rounds += 1
                     step(db)
@@ -167,17 +178,17 @@ class Workers:
             else:
                 result.set_result(rounds)
 
-        threading.Thread(target=run, daemon=True).start()
+        threading.Thread(target=run_worker, daemon=True).start()
         return result
 
 
-def disturb(cluster: Cluster, seconds: float, rng: random.Random) -> Tally[str]:
+def inject_faults(cluster: Cluster, seconds: float, rng: random.Random) -> Tally[str]:
     """Cause each kind of fault at least once: in one member, or in a majority, which is an outage.
     The sleeps are the durations of the faults and of the calm between them."""
-    happened: Tally[str] = Tally()
+    fault_counts: Tally[str] = Tally()
     end, sleep = monotonic() + seconds, threading.Event().wait
     for name in cycle(FAULTS):
-        if monotonic() > end and len(happened) >= len(FAULTS):
+        if monotonic() > end and len(fault_counts) >= len(FAULTS):
             break
         sleep(rng.uniform(0.3, min(4, seconds / 3)))
         leader = cluster.leader()
@@ -185,71 +196,92 @@ def disturb(cluster: Cluster, seconds: float, rng: random.Random) -> Tally[str]:
         start, stop = FAULTS[name]
         for member in victims:
             start(member)
-        sleep(rng.uniform(0, min(3 * TTL, seconds / 2)))
+        sleep(rng.uniform(0, min(3 * TTL_SECONDS, seconds / 2)))
         for member in victims:
             stop(member)
-        happened[name if len(victims) == 1 else f"{name} two"] += 1
-    return happened
+        fault_counts[name if len(victims) == 1 else f"{name} two"] += 1
+    return fault_counts
 
 
-def check_limits(holds: list[Hold]) -> None:
-    inside: Tally[str] = Tally()
-    edges = [(h.start, 1, h.what) for h in holds if h.end > h.start]
-    edges += [(h.end, -1, h.what) for h in holds if h.end > h.start]
-    for when, step, what in sorted(edges):
-        inside[what] += step
-        assert what == "read" or inside[what] <= (PLACES if what == "semaphore" else 1), (
-            when,
-            what,
+def check_holder_limits(intervals: list[OwnershipInterval]) -> None:
+    holders: Tally[str] = Tally()
+    edges = [(h.start, 1, h.resource) for h in intervals if h.end > h.start]
+    edges += [(h.end, -1, h.resource) for h in intervals if h.end > h.start]
+    for timestamp, delta, resource in sorted(edges):
+        holders[resource] += delta
+        assert resource == "read" or holders[resource] <= (
+            SEMAPHORE_PERMITS if resource == "semaphore" else 1
+        ), (
+            timestamp,
+            resource,
         )
-        assert not (inside["read"] and inside["write"]), when
+        assert not (holders["read"] and holders["write"]), timestamp
 
 
-def check_rate(permits: list[tuple[float, float]]) -> None:
+def check_rate_limit(permits: list[tuple[float, float]]) -> None:
     """Each call was counted at some moment between its start and its end."""
     for first, _ in permits:
-        assert sum(first <= start and end < first + PER for start, end in permits) <= LIMIT, first
+        assert (
+            sum(first <= start and end < first + RATE_PERIOD_SECONDS for start, end in permits)
+            <= RATE_LIMIT
+        ), first
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
-def test_recipes_go_through_trouble(
+def test_recipes_keep_guarantees_under_faults(
     kvorum_factory: Factory, seed: int, pytestconfig: pytest.Config
 ) -> None:
     seconds = pytestconfig.getoption("promise_seconds")
-    w = Workers()
-    steps = [w.take] * 3 + [w.read, w.read, w.write, w.write, w.produce, w.consume, w.consume]
-    steps += [w.add, w.add, w.limit, w.limit, w.wait] + [w.share] * 3
+    workload = RecipeWorkload()
+    steps = [workload.use_semaphore] * 3 + [
+        workload.use_read_lock,
+        workload.use_read_lock,
+        workload.use_write_lock,
+        workload.use_write_lock,
+        workload.produce_job,
+        workload.consume_job,
+        workload.consume_job,
+    ]
+    steps += [
+        workload.increment_counter,
+        workload.increment_counter,
+        workload.try_rate_limiter,
+        workload.try_rate_limiter,
+        workload.wait_for_rate_limiter,
+    ] + [workload.use_partitions] * 3
     with kvorum_factory.cluster() as cluster:
-        began, used = monotonic(), process_time()
-        results = [w.start(step, cluster) for step in steps]
+        started_at, cpu_before = monotonic(), process_time()
+        results = [workload.start_worker(step, cluster) for step in steps]
         try:
-            happened = disturb(cluster, seconds, random.Random(seed))
+            fault_counts = inject_faults(cluster, seconds, random.Random(seed))
         except MemberError:
             print(f"seed {seed}", *(member.log for member in cluster.members), sep="\n\n")
             raise
         finally:
-            w.over.set()
-        rounds = [result.result(RECOVERY) for result in results]
+            workload.stopping.set()
+        rounds = [result.result(RECOVERY_TIMEOUT_SECONDS) for result in results]
         with Client(*cluster.endpoints, timeout=30) as db:
             while Queue(db, "jobs").count():
-                w.consume(db)
+                workload.consume_job(db)
             total = Counter(db, "counter").get()
 
-    took = monotonic() - began
+    elapsed = monotonic() - started_at
     print(
-        f"seed {seed}, {took:.0f} s, workers' CPU {(process_time() - used) / took:.0%}",
-        f"faults: {dict(happened)}",
+        f"seed {seed}, {elapsed:.0f} s, workers' CPU {(process_time() - cpu_before) / elapsed:.0%}",
+        f"faults: {dict(fault_counts)}",
         f"{len(rounds)} workers alive, {min(rounds)} to {max(rounds)} rounds",
-        f"held: {dict(Tally(hold.what.split()[0] for hold in w.holds))}",
-        f"lost: {dict(Tally(hold.what.split()[0] for hold in w.holds if hold.lost))}",
-        f"{len(w.jobs)} jobs, {sum(len(runs) > 1 for runs in w.runs.values())} ran more than once",
-        f"{total} additions, {len(w.permits)} permits",
+        f"held: {dict(Tally(interval.resource.split()[0] for interval in workload.intervals))}",
+        f"lost: {dict(Tally(interval.resource.split()[0] for interval in workload.intervals if interval.lost))}",
+        f"{len(workload.jobs)} jobs, {sum(len(runs) > 1 for runs in workload.job_runs.values())} ran more than once",
+        f"{total} additions, {len(workload.permits)} permits",
         sep="\n",
     )
-    check_limits(w.holds)
-    check_rate(w.permits)
-    assert sorted(w.numbers) == list(range(1, total + 1))
-    assert sorted(w.runs) == sorted(w.jobs)
+    check_holder_limits(workload.intervals)
+    check_rate_limit(workload.permits)
+    assert sorted(workload.counter_values) == list(range(1, total + 1))
+    assert sorted(workload.job_runs) == sorted(workload.jobs)
     # A job runs again only if its worker got Lost.
-    assert {job: runs for job, runs in w.runs.items() if sum(not r.lost for r in runs) > 1} == {}
+    assert {
+        job: runs for job, runs in workload.job_runs.items() if sum(not r.lost for r in runs) > 1
+    } == {}

@@ -10,94 +10,94 @@ import pytest
 
 from kvorum.common import errors
 from kvorum.common.errors import Code, EtcdError
-from kvorum.member.ipc.connection import Disconnected, ProcessConnection
-from tests.harness.embedded import story
+from kvorum.member.ipc.connection import DisconnectedError, ProcessConnection
+from tests.harness.embedded import async_test
 
 
-class Pair:
+class ConnectionPair:
     """Both ends, and what the far one was told."""
 
     def __init__(self) -> None:
-        self.told: list[Any] = []
+        self.notifications: list[Any] = []
         self.waiting, self.canceled = asyncio.Event(), asyncio.Event()
-        self.lost = asyncio.Event()
+        self.disconnected = asyncio.Event()
         loop = asyncio.get_running_loop()
         handlers = {
-            "tell": lambda *what: self.told.append(what),
+            "tell": lambda *args: self.notifications.append(args),
             "double": lambda number: number * 2,
-            "later": self.later,
-            "refuse": self.refuse,
+            "later": self.block_until_canceled,
+            "refuse": self.raise_etcd_error,
             "fail": lambda: 1 // 0,
         }
-        self.near = ProcessConnection(loop, {}, self.lost.set)
-        self.far = ProcessConnection(loop, handlers, lambda: None)
+        self.local = ProcessConnection(loop, {}, self.disconnected.set)
+        self.remote = ProcessConnection(loop, handlers, lambda: None)
 
-    async def open(self) -> Pair:
+    async def open(self) -> ConnectionPair:
         loop = asyncio.get_running_loop()
-        for sock, end in zip(socket.socketpair(), (self.near, self.far), strict=True):
+        for sock, end in zip(socket.socketpair(), (self.local, self.remote), strict=True):
             await loop.create_connection(lambda end=end: end, sock=sock)  # type: ignore[misc]
         return self
 
-    async def later(self) -> None:
+    async def block_until_canceled(self) -> None:
         self.waiting.set()
         try:
             await asyncio.Event().wait()
         finally:
             self.canceled.set()
 
-    def refuse(self, known: bool) -> None:
-        if known:
+    def raise_etcd_error(self, predefined: bool) -> None:
+        if predefined:
             raise errors.Compacted
         error = EtcdError("something of its own")
         error.code, error.message = Code.DATA_LOSS, "something of its own"  # type: ignore[misc]
         raise error
 
 
-@story
-async def test_everything_arrives_in_order() -> None:
-    pair = await Pair().open()
+@async_test
+async def test_messages_arrive_in_order() -> None:
+    pair = await ConnectionPair().open()
     large = b"x" * 3_000_000
     for number in range(100):
-        pair.near.tell("tell", number, large if number == 50 else {"a": [1.5, None, "é"]})
-    assert await pair.near.ask("double", 21) == 42
-    assert [what[0] for what in pair.told] == list(range(100))
-    assert pair.told[50][1] == large
-    assert pair.near.unsent == 0
+        pair.local.notify("tell", number, large if number == 50 else {"a": [1.5, None, "é"]})
+    assert await pair.local.request("double", 21) == 42
+    assert [args[0] for args in pair.notifications] == list(range(100))
+    assert pair.notifications[50][1] == large
+    assert pair.local.unsent_bytes == 0
 
 
-@story
-async def test_errors_come_back() -> None:
-    pair = await Pair().open()
+@async_test
+async def test_handler_errors_reach_caller() -> None:
+    pair = await ConnectionPair().open()
     with pytest.raises(errors.Compacted):
-        await pair.near.ask("refuse", True)
+        await pair.local.request("refuse", True)
     with pytest.raises(EtcdError, match="something of its own") as raised:
-        await pair.near.ask("refuse", False)
+        await pair.local.request("refuse", False)
     assert raised.value.code == Code.DATA_LOSS
     # A fault in one function ends neither the connection nor the process.
     with pytest.raises(EtcdError, match="internal error: ZeroDivisionError"):
-        await pair.near.ask("fail")
-    pair.near.tell("fail")
-    assert await pair.near.ask("double", 1) == 2
+        await pair.local.request("fail")
+    pair.local.notify("fail")
+    assert await pair.local.request("double", 1) == 2
 
 
-@story
-async def test_who_no_longer_wants_the_answer_stops_the_work() -> None:
-    pair = await Pair().open()
-    asked = asyncio.create_task(pair.near.ask("later"))
+@async_test
+async def test_canceling_request_cancels_handler() -> None:
+    pair = await ConnectionPair().open()
+    request = asyncio.create_task(pair.local.request("later"))
     await pair.waiting.wait()
-    asked.cancel()
+    request.cancel()
     await pair.canceled.wait()
 
 
-@story
-async def test_the_end_of_one_side_is_the_end_of_all_questions() -> None:
-    pair = await Pair().open()
-    asked = asyncio.create_task(pair.near.ask("later"))
+@async_test
+async def test_disconnect_fails_pending_and_new_requests() -> None:
+    pair = await ConnectionPair().open()
+    request = asyncio.create_task(pair.local.request("later"))
     await pair.waiting.wait()
-    pair.far.close()
-    with pytest.raises(Disconnected):
-        await asked
-    await pair.lost.wait()
+    pair.remote.close()
+    with pytest.raises(DisconnectedError):
+        await request
+    await pair.disconnected.wait()
     await pair.canceled.wait()
-    with pytest.raises(Disconnected):
-        await pair.near.ask("double", 1)
+    with pytest.raises(DisconnectedError):
+        await pair.local.request("double", 1)

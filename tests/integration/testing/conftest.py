@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from kvorum.testing.plugin import kvorum, kvorum_cluster, kvorum_factory
-from tests.harness.project import Project
+from tests.harness.project import TempUserProject
 
 
 @pytest.fixture
-def project(tmp_path: Path) -> Project:
-    return Project(tmp_path)
+def project(tmp_path: Path) -> TempUserProject:
+    return TempUserProject(tmp_path)
 
 
 __all__ = ["kvorum", "kvorum_cluster", "kvorum_factory", "project"]

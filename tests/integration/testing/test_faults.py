@@ -11,182 +11,182 @@ import pytest
 
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.testing import Cluster, Factory, Member, MemberError
-from tests.harness.binaries import Binaries
-from tests.harness.rpc import ALARM, MEMBER_LIST, PUT, RANGE, WATCH_PATH, Client, Stream
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.rpc import ALARM, MEMBER_LIST, PUT, RANGE, WATCH_PATH, BidiStream, GrpcClient
 
-MOMENT = 0.3
+SHORT_TIMEOUT_SECONDS = 0.3
 """Seconds in which a member that can answer does."""
 
 
-def put(member: Member, value: str) -> None:
-    with Client(member.endpoint) as client:
+def put_value(member: Member, value: str) -> None:
+    with GrpcClient(member.endpoint) as client:
         client.wait_connected().call(PUT, key=b"k", value=value.encode())
 
 
-def get(member: Member, *, stale: bool = False) -> str:
+def get_value(member: Member, *, stale: bool = False) -> str:
     """What the member has; ``stale``: without asking the others."""
-    with Client(member.endpoint) as client:
-        found = client.wait_connected().call(RANGE, key=b"k", serializable=stale)
-        return "".join(pair.value.decode() for pair in found.kvs)
+    with GrpcClient(member.endpoint) as client:
+        response = client.wait_connected().call(RANGE, key=b"k", serializable=stale)
+        return "".join(kv.value.decode() for kv in response.kvs)
 
 
-def put_status(client: Client, seconds: float = MOMENT) -> str:
+def try_put(client: GrpcClient, timeout: float = SHORT_TIMEOUT_SECONDS) -> str:
     """How a put ends."""
     request = pb.PutRequest(key=b"k", value=b"lost").SerializeToString()
-    return client.raw(PUT.path, request, timeout=seconds).code
+    return client.call_raw(PUT.path, request, timeout=timeout).code
 
 
-def refuses(member: Member) -> bool:
+def is_refusing_connections(member: Member) -> bool:
     with socket.socket() as client:
         return client.connect_ex((member.host, member.port)) != 0
 
 
-def others(cluster: Cluster, member: Member) -> list[Member]:
+def get_other_members(cluster: Cluster, member: Member) -> list[Member]:
     return [other for other in cluster.members if other is not member]
 
 
-def test_etcdctl_at_the_endpoint(kvorum: Member, reference: Binaries) -> None:
-    def ctl(*words: str) -> str:
-        command = [reference.etcdctl, f"--endpoints={kvorum.endpoint}", *words]
+def test_etcdctl_works_with_endpoint(kvorum: Member, etcd35: EtcdBinaries) -> None:
+    def run_etcdctl(*args: str) -> str:
+        command = [etcd35.etcdctl, f"--endpoints={kvorum.endpoint}", *args]
         return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
-    assert ctl("put", "greeting", "hello") == "OK\n"
-    assert ctl("get", "greeting") == "greeting\nhello\n"
+    assert run_etcdctl("put", "greeting", "hello") == "OK\n"
+    assert run_etcdctl("get", "greeting") == "greeting\nhello\n"
 
 
-def test_kill_and_restart(kvorum: Member) -> None:
-    put(kvorum, "1")
+def test_data_survives_kill_and_restart(kvorum: Member) -> None:
+    put_value(kvorum, "1")
     kvorum.kill()
-    assert refuses(kvorum)
+    assert is_refusing_connections(kvorum)
     kvorum.kill()  # which changes nothing
     kvorum.restart()
-    assert get(kvorum) == "1"
+    assert get_value(kvorum) == "1"
     kvorum.restart()  # one that runs
-    assert get(kvorum) == "1"
+    assert get_value(kvorum) == "1"
 
 
-def test_pause_and_resume(kvorum: Member) -> None:
-    with Client(kvorum.endpoint) as client:
+def test_paused_member_responds_only_after_resume(kvorum: Member) -> None:
+    with GrpcClient(kvorum.endpoint) as client:
         client.wait_connected()
         kvorum.pause()
-        assert put_status(client) == "DEADLINE_EXCEEDED"
+        assert try_put(client) == "DEADLINE_EXCEEDED"
         kvorum.resume()
-        assert put_status(client, 10) == "OK"
+        assert try_put(client, 10) == "OK"
 
 
-def test_slow_disk(kvorum: Member) -> None:
-    with Client(kvorum.endpoint) as client:
+def test_slow_disk_delays_writes(kvorum: Member) -> None:
+    with GrpcClient(kvorum.endpoint) as client:
         client.wait_connected()
-        kvorum.slow_disk(2 * MOMENT)
-        began = time.monotonic()
-        assert put_status(client, 10) == "OK"
-        assert time.monotonic() - began >= 2 * MOMENT
+        kvorum.slow_disk(2 * SHORT_TIMEOUT_SECONDS)
+        started_at = time.monotonic()
+        assert try_put(client, 10) == "OK"
+        assert time.monotonic() - started_at >= 2 * SHORT_TIMEOUT_SECONDS
         assert client.call(RANGE, key=b"k", timeout=10).count == 1
         kvorum.slow_disk(0)
-        assert put_status(client, 10) == "OK"
+        assert try_put(client, 10) == "OK"
     with pytest.raises(ValueError, match="-1"):
         kvorum.slow_disk(-1)
 
 
-def test_fill_disk(kvorum: Member) -> None:
-    with Client(kvorum.endpoint) as client:
+def test_full_disk_stops_member_on_next_write(kvorum: Member) -> None:
+    with GrpcClient(kvorum.endpoint) as client:
         client.wait_connected()
-        assert put_status(client, 10) == "OK"
+        assert try_put(client, 10) == "OK"
         kvorum.fill_disk()
         assert client.call(RANGE, key=b"k").count == 1
-        assert put_status(client, 10) == "UNAVAILABLE"
+        assert try_put(client, 10) == "UNAVAILABLE"
     with pytest.raises(MemberError, match="No space left on device"):
         kvorum.compact()
-    assert refuses(kvorum)
+    assert is_refusing_connections(kvorum)
     kvorum.restart()
-    put(kvorum, "more")
+    put_value(kvorum, "more")
 
 
-def test_compact(kvorum: Member) -> None:
-    put(kvorum, "1")
-    put(kvorum, "2")
+def test_compact_discards_history(kvorum: Member) -> None:
+    put_value(kvorum, "1")
+    put_value(kvorum, "2")
     kvorum.compact()
     kvorum.compact()  # there is nothing more to forget
-    told: queue.Queue[pb.WatchResponse] = queue.Queue()
-    with Client(kvorum.endpoint) as client:
-        stream: Stream = client.stream(WATCH_PATH)
-        stream.start(lambda m: told.put(pb.WatchResponse.FromString(m)), lambda _: None)
+    responses: queue.Queue[pb.WatchResponse] = queue.Queue()
+    with GrpcClient(kvorum.endpoint) as client:
+        stream: BidiStream = client.open_stream(WATCH_PATH)
+        stream.start(lambda m: responses.put(pb.WatchResponse.FromString(m)), lambda _: None)
         watch = pb.WatchCreateRequest(key=b"k", start_revision=2)
         stream.send(pb.WatchRequest(create_request=watch).SerializeToString())
-        assert told.get(timeout=10).created
-        refusal = told.get(timeout=10)
+        assert responses.get(timeout=10).created
+        cancellation = responses.get(timeout=10)
         stream.close()
-    assert (refusal.canceled, refusal.compact_revision) == (True, 3)
-    assert get(kvorum) == "2"
+    assert (cancellation.canceled, cancellation.compact_revision) == (True, 3)
+    assert get_value(kvorum) == "2"
 
 
-def test_the_leader_is_killed(kvorum_cluster: Cluster) -> None:
-    old = kvorum_cluster.leader()
-    put(old, "1")
-    old.kill()
-    new = kvorum_cluster.leader()
-    assert new is not old
-    put(new, "2")
-    old.restart()
-    assert get(old, stale=True) == "2"
+def test_killed_leader_is_replaced(kvorum_cluster: Cluster) -> None:
+    old_leader = kvorum_cluster.leader()
+    put_value(old_leader, "1")
+    old_leader.kill()
+    new_leader = kvorum_cluster.leader()
+    assert new_leader is not old_leader
+    put_value(new_leader, "2")
+    old_leader.restart()
+    assert get_value(old_leader, stale=True) == "2"
 
 
 @pytest.mark.slow
-def test_the_leader_is_isolated(kvorum_cluster: Cluster) -> None:
-    old = kvorum_cluster.leader()
-    put(old, "1")
-    with Client(old.endpoint) as client:
+def test_isolated_leader_is_replaced(kvorum_cluster: Cluster) -> None:
+    old_leader = kvorum_cluster.leader()
+    put_value(old_leader, "1")
+    with GrpcClient(old_leader.endpoint) as client:
         client.wait_connected()
-        old.isolate()
-        assert put_status(client) == "DEADLINE_EXCEEDED"
-        new = kvorum_cluster.leader()
-        assert new is not old
-        put(new, "2")
-        assert get(old, stale=True) == "1"
-        old.heal()
-        assert get(old, stale=True) == "2"
-        old.isolate()  # once more, over new connections
-        put(new, "3")
-        assert get(old, stale=True) == "2"
+        old_leader.isolate()
+        assert try_put(client) == "DEADLINE_EXCEEDED"
+        new_leader = kvorum_cluster.leader()
+        assert new_leader is not old_leader
+        put_value(new_leader, "2")
+        assert get_value(old_leader, stale=True) == "1"
+        old_leader.heal()
+        assert get_value(old_leader, stale=True) == "2"
+        old_leader.isolate()  # once more, over new connections
+        put_value(new_leader, "3")
+        assert get_value(old_leader, stale=True) == "2"
 
 
 @pytest.mark.slow
-def test_a_follower_is_isolated(kvorum_cluster: Cluster) -> None:
+def test_isolated_follower_catches_up_after_heal(kvorum_cluster: Cluster) -> None:
     leader = kvorum_cluster.leader()
-    follower, other = others(kvorum_cluster, leader)
+    follower, other = get_other_members(kvorum_cluster, leader)
     follower.isolate()
-    put(other, "1")
-    assert get(follower, stale=True) == ""
+    put_value(other, "1")
+    assert get_value(follower, stale=True) == ""
     follower.heal()
-    assert get(follower, stale=True) == "1"
+    assert get_value(follower, stale=True) == "1"
     assert kvorum_cluster.leader() is leader
 
 
-def test_a_follower_is_paused(kvorum_cluster: Cluster) -> None:
+def test_paused_follower_catches_up_after_resume(kvorum_cluster: Cluster) -> None:
     leader = kvorum_cluster.leader()
-    follower, other = others(kvorum_cluster, leader)
+    follower, other = get_other_members(kvorum_cluster, leader)
     follower.pause()
-    put(other, "1")
+    put_value(other, "1")
     follower.resume()
-    assert get(follower, stale=True) == "1"
+    assert get_value(follower, stale=True) == "1"
 
 
-def test_a_follower_has_no_room(kvorum_cluster: Cluster) -> None:
+def test_follower_with_full_disk_catches_up_after_restart(kvorum_cluster: Cluster) -> None:
     leader = kvorum_cluster.leader()
-    follower, other = others(kvorum_cluster, leader)
+    follower, other = get_other_members(kvorum_cluster, leader)
     follower.fill_disk()
-    put(leader, "1")
-    assert get(other) == "1"
+    put_value(leader, "1")
+    assert get_value(other) == "1"
     with pytest.raises(MemberError, match=r"m\d has stopped"):
         follower.compact()
     follower.restart()
-    assert get(follower, stale=True) == "1"
+    assert get_value(follower, stale=True) == "1"
 
 
 @pytest.mark.slow
-def test_without_a_majority(kvorum_cluster: Cluster) -> None:
+def test_cluster_recovers_from_lost_majority(kvorum_cluster: Cluster) -> None:
     first, second, third = kvorum_cluster.members
-    put(first, "1")
+    put_value(first, "1")
     for member in kvorum_cluster.members:
         member.kill()
     with pytest.raises(MemberError, match="a majority of the members is unavailable"):
@@ -195,12 +195,12 @@ def test_without_a_majority(kvorum_cluster: Cluster) -> None:
     with pytest.raises(MemberError, match="m1 is waiting for a majority"):
         first.compact()
     second.restart()
-    assert get(first, stale=True) == get(second, stale=True) == "1"
+    assert get_value(first, stale=True) == get_value(second, stale=True) == "1"
     third.restart()
-    assert get(third, stale=True) == "1"
+    assert get_value(third, stale=True) == "1"
 
 
-def test_what_cannot_be_done(kvorum: Member, kvorum_factory: Factory) -> None:
+def test_invalid_operations_raise_errors(kvorum: Member, kvorum_factory: Factory) -> None:
     kvorum.pause()
     with pytest.raises(MemberError, match="m1 is paused"):
         kvorum.compact()
@@ -220,21 +220,21 @@ def test_what_cannot_be_done(kvorum: Member, kvorum_factory: Factory) -> None:
         pass
 
 
-def test_settings(kvorum_factory: Factory) -> None:
+def test_factory_applies_settings(kvorum_factory: Factory) -> None:
     """A store that is full, as its operators know it."""
     with (
         kvorum_factory.member(quota_backend_bytes=1 << 20) as member,
-        Client(member.endpoint) as client,
+        GrpcClient(member.endpoint) as client,
     ):
         client.wait_connected()
-        fill = pb.PutRequest(key=b"k", value=bytes(600_000)).SerializeToString()
-        while (reply := client.raw(PUT.path, fill)).ok:
+        large_put = pb.PutRequest(key=b"k", value=bytes(600_000)).SerializeToString()
+        while (reply := client.call_raw(PUT.path, large_put)).ok:
             pass
         assert "database space exceeded" in reply.details
         assert len(client.call(ALARM).alarms) == 1
 
 
-def test_a_cluster_of_another_size(kvorum_factory: Factory) -> None:
-    with kvorum_factory.cluster(2) as cluster, Client(cluster.endpoints[1]) as client:
+def test_factory_supports_custom_cluster_size(kvorum_factory: Factory) -> None:
+    with kvorum_factory.cluster(2) as cluster, GrpcClient(cluster.endpoints[1]) as client:
         names = {member.name for member in client.wait_connected().call(MEMBER_LIST).members}
         assert names == {"m1", "m2"}

@@ -13,16 +13,16 @@ from tests.harness.rpc import (
     RANGE,
     TXN,
     WATCH_PATH,
-    Reply,
+    RpcResult,
 )
 from tests.interop.differential import differences
-from tests.interop.differential.picture import Picture
-from tests.interop.differential.steps import Kind, Step
+from tests.interop.differential.picture import StoreModel
+from tests.interop.differential.steps import RequestStep, StepKind
 
-_UNARY = [RANGE, PUT, DELETE_RANGE, TXN, COMPACT, LEASE_GRANT, LEASE_TTL]
+_UNARY_RPCS = [RANGE, PUT, DELETE_RANGE, TXN, COMPACT, LEASE_GRANT, LEASE_TTL]
 
 # Bytes that are no protobuf message at all, for any message type.
-_BROKEN = {
+_INVALID_PROTOBUFS = {
     "length beyond the end": b"\x0a\x64abc",
     "varint without an end": b"\x18" + b"\xff" * 12,
     "field number 0": b"\x00\x01",
@@ -33,7 +33,7 @@ _BROKEN = {
 }
 
 # Odd, but right: key "k00" in some roundabout form, for Range and Put alike.
-_ODD = [
+_NONCANONICAL_PROTOBUFS = [
     b"\x0a\x03k00\xa2\x1f\x03xyz",  # an unknown field
     b"\x0a\x01a\x0a\x03k00",  # the key twice: the last one counts
     b"\x8a\x00\x03k00",  # a tag longer than needed
@@ -41,81 +41,110 @@ _ODD = [
     b"\xa3\x1f\xa4\x1f\x0a\x03k00",  # an unknown group
 ]
 
-_PATHS = ["/etcdserverpb.KV/Nope", "/etcdserverpb.Nothing/Range", "/etcdserverpb.Lease/Steal"]
+_UNKNOWN_PATHS = [
+    "/etcdserverpb.KV/Nope",
+    "/etcdserverpb.Nothing/Range",
+    "/etcdserverpb.Lease/Steal",
+]
 
 
-def bad_step(at: Picture) -> Step:
-    makers = [_broken, _broken, _odd, _wrong_wire_type, _unknown_sort, _nowhere, _keep_alive]
-    return at.rng.choice(makers)(at)
+def make_malformed_step(model: StoreModel) -> RequestStep:
+    factories = [
+        _make_invalid_protobuf_step,
+        _make_invalid_protobuf_step,
+        _make_noncanonical_protobuf_step,
+        _make_wrong_wire_type_step,
+        _make_invalid_sort_step,
+        _make_unknown_method_step,
+        _make_malformed_keep_alive_step,
+    ]
+    return model.rng.choice(factories)(model)
 
 
-def _broken(at: Picture) -> Step:
-    return Step(Kind.CALL, at.rng.choice(_UNARY).path, at.rng.choice(list(_BROKEN.values())))
-
-
-def _odd(at: Picture) -> Step:
-    rpc = at.rng.choice([RANGE, PUT, DELETE_RANGE])
-    return Step(Kind.CALL, rpc.path, at.rng.choice(_ODD))
-
-
-def _wrong_wire_type(at: Picture) -> Step:
-    """The key as a number: an unknown field to newer servers, so the key is missing."""
-    rpc = at.rng.choice([RANGE, PUT, DELETE_RANGE])
-    return Step(
-        Kind.CALL, rpc.path, b"\x08\x05", new_only="wrong wire type", expected=differences.EMPTY_KEY
+def _make_invalid_protobuf_step(model: StoreModel) -> RequestStep:
+    return RequestStep(
+        StepKind.CALL,
+        model.rng.choice(_UNARY_RPCS).path,
+        model.rng.choice(list(_INVALID_PROTOBUFS.values())),
     )
 
 
-def _unknown_sort(at: Picture) -> Step:
-    key = at.key()
-    if at.chance(50):
-        request = pb.RangeRequest(key=key, range_end=b"\0", sort_order=at.rng.choice([3, 99, -1]))
-        return Step(Kind.CALL, RANGE.path, request.SerializeToString())
-    request = pb.RangeRequest(key=key, sort_target=at.rng.choice([5, 1000, -4]))
-    return Step(
-        Kind.CALL,
+def _make_noncanonical_protobuf_step(model: StoreModel) -> RequestStep:
+    rpc = model.rng.choice([RANGE, PUT, DELETE_RANGE])
+    return RequestStep(StepKind.CALL, rpc.path, model.rng.choice(_NONCANONICAL_PROTOBUFS))
+
+
+def _make_wrong_wire_type_step(model: StoreModel) -> RequestStep:
+    """The key as a number: an unknown field to newer servers, so the key is missing."""
+    rpc = model.rng.choice([RANGE, PUT, DELETE_RANGE])
+    return RequestStep(
+        StepKind.CALL,
+        rpc.path,
+        b"\x08\x05",
+        new_only="wrong wire type",
+        expected=differences.EMPTY_KEY_ERROR,
+    )
+
+
+def _make_invalid_sort_step(model: StoreModel) -> RequestStep:
+    key = model.pick_key()
+    if model.percent_chance(50):
+        request = pb.RangeRequest(
+            key=key, range_end=b"\0", sort_order=model.rng.choice([3, 99, -1])
+        )
+        return RequestStep(StepKind.CALL, RANGE.path, request.SerializeToString())
+    request = pb.RangeRequest(key=key, sort_target=model.rng.choice([5, 1000, -4]))
+    return RequestStep(
+        StepKind.CALL,
         RANGE.path,
         request.SerializeToString(),
         new_only="sort option",
-        expected=differences.INVALID_SORT,
+        expected=differences.INVALID_SORT_ERROR,
     )
 
 
-def _nowhere(at: Picture) -> Step:
-    return Step(Kind.CALL, at.rng.choice(_PATHS), b"")
+def _make_unknown_method_step(model: StoreModel) -> RequestStep:
+    return RequestStep(StepKind.CALL, model.rng.choice(_UNKNOWN_PATHS), b"")
 
 
-def _keep_alive(at: Picture) -> Step:
-    return Step(Kind.KEEP_ALIVE, KEEP_ALIVE_PATH, at.rng.choice(list(_BROKEN.values())))
+def _make_malformed_keep_alive_step(model: StoreModel) -> RequestStep:
+    return RequestStep(
+        StepKind.KEEP_ALIVE, KEEP_ALIVE_PATH, model.rng.choice(list(_INVALID_PROTOBUFS.values()))
+    )
 
 
-def oversized_step(at: Picture) -> Step:
+def make_oversized_step(model: StoreModel) -> RequestStep:
     """Above the limit for a request (1.5 MiB), or above what the transport takes (+ 512 KiB)."""
-    size = at.rng.choice([1_600_000, 1_900_000, 2_100_000, 3_000_000])
-    if at.chance(25):
+    size = model.rng.choice([1_600_000, 1_900_000, 2_100_000, 3_000_000])
+    if model.percent_chance(25):
         request = pb.RangeRequest(key=b"x" * size)
-        return Step(Kind.CALL, RANGE.path, request.SerializeToString())
-    put = pb.PutRequest(key=at.key(), value=b"\0" * size)
-    if at.chance(70):
-        return Step(Kind.CALL, PUT.path, put.SerializeToString())
+        return RequestStep(StepKind.CALL, RANGE.path, request.SerializeToString())
+    put = pb.PutRequest(key=model.pick_key(), value=b"\0" * size)
+    if model.percent_chance(70):
+        return RequestStep(StepKind.CALL, PUT.path, put.SerializeToString())
     txn = pb.TxnRequest(success=[pb.RequestOp(request_put=put)])
-    return Step(Kind.CALL, TXN.path, txn.SerializeToString())
+    return RequestStep(StepKind.CALL, TXN.path, txn.SerializeToString())
 
 
-def negative_watch(at: Picture, stream: int) -> Step:
-    create = pb.WatchCreateRequest(key=at.key(), start_revision=-at.rng.randint(1, 5))
-    refused = pb.WatchResponse(
-        watch_id=-1, created=True, canceled=True, cancel_reason=differences.COMPACTED.details
+def make_negative_revision_watch_step(model: StoreModel, stream: int) -> RequestStep:
+    create = pb.WatchCreateRequest(key=model.pick_key(), start_revision=-model.rng.randint(1, 5))
+    rejection = pb.WatchResponse(
+        watch_id=-1, created=True, canceled=True, cancel_reason=differences.COMPACTED_ERROR.details
     )
-    return Step(
-        Kind.WATCH_CREATE,
+    return RequestStep(
+        StepKind.WATCH_CREATE,
         WATCH_PATH,
         pb.WatchRequest(create_request=create).SerializeToString(),
         stream=stream,
         new_only="negative watch start",
-        expected=Reply(refused.SerializeToString()),
+        expected=RpcResult(rejection.SerializeToString()),
     )
 
 
-def broken_watch(at: Picture, stream: int) -> Step:
-    return Step(Kind.WATCH_RAW, WATCH_PATH, at.rng.choice(list(_BROKEN.values())), stream=stream)
+def make_malformed_watch_step(model: StoreModel, stream: int) -> RequestStep:
+    return RequestStep(
+        StepKind.WATCH_RAW,
+        WATCH_PATH,
+        model.rng.choice(list(_INVALID_PROTOBUFS.values())),
+        stream=stream,
+    )

@@ -17,25 +17,25 @@ from typing import Any, NamedTuple
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import mvccpb
 from tests.harness.rpc import (
-    BY_PATH,
     HASH_KV,
     KEEP_ALIVE_PATH,
     LEASE_GRANT,
     LEASE_LEASES,
     LEASE_TTL,
+    METHODS_BY_PATH,
     RANGE,
     TXN,
     WATCH_PATH,
-    Reply,
+    RpcResult,
 )
 from tests.interop.differential import differences
-from tests.interop.differential.differences import RememberedHashes
-from tests.interop.differential.steps import Kind, Step
-from tests.interop.differential.watches import WatchRecord, WatchSession
+from tests.interop.differential.differences import CompactionHashTracker
+from tests.interop.differential.steps import RequestStep, StepKind
+from tests.interop.differential.watches import WatchSession, WatchState
 
-_STABLE_OLD = 6
-_STABLE_NEW = 12
-_TTL_SLACK = 5
+_MAX_STABLE_SORT_OLD = 6
+_MAX_STABLE_SORT_NEW = 12
+_TTL_TOLERANCE = 5
 _SORT_FIELDS = {
     pb.RangeRequest.VERSION: "version",
     pb.RangeRequest.CREATE: "create_revision",
@@ -44,14 +44,14 @@ _SORT_FIELDS = {
 }
 
 
-class _Rules(NamedTuple):
-    """``upgrade``: turn an old reply into the new release's; ``stable``: see above."""
+class _NormalizationOptions(NamedTuple):
+    """``upgrade``: turn an old reply into the new release's; ``max_stable``: see above."""
 
     upgrade: bool
-    stable: int
+    max_stable: int
 
 
-class Comparer:
+class ResponseComparator:
     """Compares replies of an old (reference) and a new server.
 
     ``newer``: the new server follows 3.7, so the differences of that release apply.
@@ -59,58 +59,71 @@ class Comparer:
 
     def __init__(self, *, newer: bool) -> None:
         self.newer = newer
-        self.hashes = RememberedHashes()
+        self.hashes = CompactionHashTracker()
 
-    def same(self, step: Step, old: Reply, new: Reply) -> bool:
+    def is_equivalent(self, step: RequestStep, old: RpcResult, new: RpcResult) -> bool:
         if step.new_only:
-            return not self.newer or _matches(new, step.expected)
-        if old.code != "FAULT" and self._excused(step, old, new):
+            return not self.newer or _matches_expected(new, step.expected)
+        if old.code != "FAULT" and self._is_known_difference(step, old, new):
             return True
-        return self.normal(step, old, old_side=True) == self.normal(step, new)
+        return self.normalize_reply(step, old, old_side=True) == self.normalize_reply(step, new)
 
-    def _excused(self, step: Step, old: Reply, new: Reply) -> bool:
-        if not self.newer or step.kind is not Kind.CALL:
+    def _is_known_difference(self, step: RequestStep, old: RpcResult, new: RpcResult) -> bool:
+        if not self.newer or step.kind is not StepKind.CALL:
             return False
-        request = step.parsed()
+        request = step.parse_request()
         if step.path == HASH_KV.path and request is not None:
-            return old == differences.COMPACTED and self.hashes.accepts(request, new)
+            return old == differences.COMPACTED_ERROR and self.hashes.is_valid_reply(request, new)
         if step.path == RANGE.path and request is not None and request.key:
-            return differences.unknown_order(request) and new == differences.INVALID_SORT
-        return step.path == TXN.path and differences.txn_fault_order(request, old, new)
+            return (
+                differences.has_invalid_sort_order(request)
+                and new == differences.INVALID_SORT_ERROR
+            )
+        return step.path == TXN.path and differences.is_txn_error_order_difference(
+            request, old, new
+        )
 
-    def normal(self, step: Step, reply: Reply, *, old_side: bool = False) -> Any:
+    def normalize_reply(
+        self, step: RequestStep, reply: RpcResult, *, old_side: bool = False
+    ) -> Any:
         """A form that is equal for equal answers."""
         if not reply.ok:
-            begins = (text for text in differences.PARSE_ERRORS if reply.details.startswith(text))
-            return reply.code, next(begins, reply.details)
-        message = response_type(step)
-        if message is None or not reply.body:
+            prefixes = (
+                text for text in differences.PARSE_ERROR_PREFIXES if reply.details.startswith(text)
+            )
+            return reply.code, next(prefixes, reply.details)
+        message_type = get_response_type(step)
+        if message_type is None or not reply.body:
             return reply.body
-        response = message.FromString(reply.body)
-        _blind_header(response)
-        stable = _STABLE_OLD if old_side or not self.newer else _STABLE_NEW
-        self._normalise(step, response, _Rules(old_side and self.newer, stable))
+        response = message_type.FromString(reply.body)
+        _clear_header_ids_and_term(response)
+        max_stable = _MAX_STABLE_SORT_OLD if old_side or not self.newer else _MAX_STABLE_SORT_NEW
+        self._normalize_response(
+            step, response, _NormalizationOptions(old_side and self.newer, max_stable)
+        )
         return response.SerializeToString(deterministic=True)
 
-    def _normalise(self, step: Step, response: Any, rules: _Rules) -> None:
+    def _normalize_response(
+        self, step: RequestStep, response: Any, options: _NormalizationOptions
+    ) -> None:
         if step.path == RANGE.path:
-            _normalise_range(step.parsed(), response, rules)
-            self.hashes.note_count(step.parsed(), response)
+            _normalize_range_response(step.parse_request(), response, options)
+            self.hashes.record_key_count(step.parse_request(), response)
         elif step.path == TXN.path:
-            _normalise_txn(step.parsed(), response, rules)
+            _normalize_txn_response(step.parse_request(), response, options)
         elif step.path == LEASE_LEASES.path:
             ids = sorted(lease.ID for lease in response.leases)
             del response.leases[:]
-            response.leases.extend(pb.LeaseStatus(ID=number) for number in ids)
+            response.leases.extend(pb.LeaseStatus(ID=lease_id) for lease_id in ids)
         elif step.path == LEASE_TTL.path:
-            _normalise_ttl(response)
+            _normalize_ttl_response(response)
         elif step.path == HASH_KV.path:
-            if rules.upgrade:
-                differences.add_hash_revision(step.parsed(), response)
-            self.hashes.note(step.parsed(), response)
+            if options.upgrade:
+                differences.add_hash_revision(step.parse_request(), response)
+            self.hashes.record_hash(step.parse_request(), response)
 
 
-def _matches(reply: Reply, expected: Reply | None) -> bool:
+def _matches_expected(reply: RpcResult, expected: RpcResult | None) -> bool:
     """A reply against the literal one the step carries, which has no header."""
     assert expected is not None
     if reply.ok and expected.ok:
@@ -120,103 +133,108 @@ def _matches(reply: Reply, expected: Reply | None) -> bool:
     return reply.code == expected.code and reply.details.startswith(expected.details)
 
 
-def response_type(step: Step) -> Any:
-    if step.kind is Kind.GRANT_REVOKE:
+def get_response_type(step: RequestStep) -> Any:
+    if step.kind is StepKind.GRANT_REVOKE:
         return LEASE_GRANT.response
     if step.path == WATCH_PATH:
         return pb.WatchResponse
     if step.path == KEEP_ALIVE_PATH:
         return pb.LeaseKeepAliveResponse
-    rpc = BY_PATH.get(step.path)
+    rpc = METHODS_BY_PATH.get(step.path)
     return None if rpc is None else rpc.response
 
 
-def _blind_header(response: Any) -> None:
+def _clear_header_ids_and_term(response: Any) -> None:
     if response.HasField("header"):
         response.header.cluster_id = 0
         response.header.member_id = 0
         response.header.raft_term = 0
 
 
-def _normalise_ttl(response: Any) -> None:
+def _normalize_ttl_response(response: Any) -> None:
     keys = sorted(response.keys)
     del response.keys[:]
     response.keys.extend(keys)
-    if 0 <= response.grantedTTL - response.TTL <= _TTL_SLACK * 100:
+    if 0 <= response.grantedTTL - response.TTL <= _TTL_TOLERANCE * 100:
         response.TTL = response.grantedTTL  # both ran for about as long
 
 
-def _normalise_range(request: Any, response: Any, rules: _Rules) -> None:
-    if rules.upgrade:
+def _normalize_range_response(request: Any, response: Any, options: _NormalizationOptions) -> None:
+    if options.upgrade:
         differences.drop_keys_only_leases(request, response)
-    name = _SORT_FIELDS.get(request.sort_target)
-    hidden = name == "value" and request.keys_only
+    sort_field = _SORT_FIELDS.get(request.sort_target)
+    hidden = sort_field == "value" and request.keys_only
     # What a limit cut off, or a sort by unseen values, can only be put right on both sides.
-    stable = _STABLE_OLD if response.more or hidden else rules.stable
-    if name is None or response.count <= stable or not response.kvs:
+    max_stable = _MAX_STABLE_SORT_OLD if response.more or hidden else options.max_stable
+    if sort_field is None or response.count <= max_stable or not response.kvs:
         return
     if hidden:
-        _normalise_hidden_values(response)
+        _normalize_keys_only_value_sort(response)
         return
     ordered: list[Any] = []
-    for _, run in groupby(response.kvs, key=lambda kv: getattr(kv, name)):
+    for _, run in groupby(response.kvs, key=lambda kv: getattr(kv, sort_field)):
         ordered.extend(sorted(run, key=lambda kv: kv.key))
     if response.more:
-        last = getattr(ordered[-1], name)
-        ordered = [kv if getattr(kv, name) != last else _only(name, last) for kv in ordered]
-    _replace(response, ordered)
+        last = getattr(ordered[-1], sort_field)
+        ordered = [
+            kv if getattr(kv, sort_field) != last else _make_kv_with_field(sort_field, last)
+            for kv in ordered
+        ]
+    _replace_kvs(response, ordered)
 
 
-def _normalise_hidden_values(response: Any) -> None:
+def _normalize_keys_only_value_sort(response: Any) -> None:
     """Sorted by values that are not shown: ties cannot be told, so compare as a set."""
     ordered = [] if response.more else sorted(response.kvs, key=lambda kv: kv.key)
-    _replace(response, ordered)
+    _replace_kvs(response, ordered)
 
 
-def _only(name: str, value: Any) -> Any:
+def _make_kv_with_field(name: str, value: Any) -> Any:
     return mvccpb.KeyValue(**{name: value})
 
 
-def _replace(response: Any, kvs: list[Any]) -> None:
+def _replace_kvs(response: Any, kvs: list[Any]) -> None:
     copies = [type(kv).FromString(kv.SerializeToString()) for kv in kvs]
     del response.kvs[:]
     response.kvs.extend(copies)
 
 
-def _normalise_txn(request: Any, response: Any, rules: _Rules) -> None:
+def _normalize_txn_response(request: Any, response: Any, options: _NormalizationOptions) -> None:
     ops = request.success if response.succeeded else request.failure
-    for op, answer in zip(ops, response.responses, strict=True):
+    for op, op_response in zip(ops, response.responses, strict=True):
         match op.WhichOneof("request"):
             case "request_range":
-                _normalise_range(op.request_range, answer.response_range, rules)
+                _normalize_range_response(op.request_range, op_response.response_range, options)
             case "request_txn":
-                _normalise_txn(op.request_txn, answer.response_txn, rules)
+                _normalize_txn_response(op.request_txn, op_response.response_txn, options)
 
 
-def session_differences(old: WatchSession, new: WatchSession) -> list[str]:
+def diff_watch_sessions(old: WatchSession, new: WatchSession) -> list[str]:
     """What differs between the same watch stream on both servers; clears what was compared."""
-    found = []
-    both = [_comparable(session.records) for session in (old, new)]
-    if len(both[0]) != len(both[1]):
-        found.append(f"{len(both[0])} watches against {len(both[1])}")
-    for number, (left, right) in enumerate(zip(*both, strict=False)):
+    diffs = []
+    records = [_filter_comparable_watches(session.records) for session in (old, new)]
+    if len(records[0]) != len(records[1]):
+        diffs.append(f"{len(records[0])} watches against {len(records[1])}")
+    for number, (left, right) in enumerate(zip(*records, strict=False)):
         if left.events != right.events:
-            found.append(f"watch {number} {left.request}: {_first_gap(left.events, right.events)}")
+            diffs.append(
+                f"watch {number} {left.request}: {_describe_first_difference(left.events, right.events)}"
+            )
         if left.closed != right.closed:
-            found.append(f"watch {number} {left.request}: {left.closed} against {right.closed}")
+            diffs.append(f"watch {number} {left.request}: {left.closed} against {right.closed}")
         left.events.clear()
         right.events.clear()
     faults = [f"{name}: {session.fault}" for name, session in (("old", old), ("new", new))]
-    return found + [fault for fault in faults if not fault.endswith(": ")]
+    return diffs + [fault for fault in faults if not fault.endswith(": ")]
 
 
-def _comparable(records: list[WatchRecord]) -> list[WatchRecord]:
+def _filter_comparable_watches(records: list[WatchState]) -> list[WatchState]:
     """Without negative starts, which only the newer server was asked for."""
     return [record for record in records if record.request.start_revision >= 0]
 
 
-def _first_gap(left: list[bytes], right: list[bytes]) -> str:
-    for number, (one, other) in enumerate(zip(left, right, strict=False)):
-        if one != other:
-            return f"event {number}: {one!r} against {other!r}"
+def _describe_first_difference(left: list[bytes], right: list[bytes]) -> str:
+    for number, (left_event, right_event) in enumerate(zip(left, right, strict=False)):
+        if left_event != right_event:
+            return f"event {number}: {left_event!r} against {right_event!r}"
     return f"{len(left)} events against {len(right)}"

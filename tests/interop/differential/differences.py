@@ -54,19 +54,21 @@ from __future__ import annotations
 from typing import Any
 
 from kvorum.common.pb import etcdserverpb as pb
-from tests.harness.rpc import Reply
+from tests.harness.rpc import RpcResult
 
-INVALID_SORT = Reply(b"", "INVALID_ARGUMENT", "etcdserver: invalid sort option")
-COMPACTED = Reply(b"", "OUT_OF_RANGE", "etcdserver: mvcc: required revision has been compacted")
-EMPTY_KEY = Reply(b"", "INVALID_ARGUMENT", "etcdserver: key is not provided")
+INVALID_SORT_ERROR = RpcResult(b"", "INVALID_ARGUMENT", "etcdserver: invalid sort option")
+COMPACTED_ERROR = RpcResult(
+    b"", "OUT_OF_RANGE", "etcdserver: mvcc: required revision has been compacted"
+)
+EMPTY_KEY_ERROR = RpcResult(b"", "INVALID_ARGUMENT", "etcdserver: key is not provided")
 # Unary methods and streams. (The second goes on with a colon since 3.6.)
-PARSE_ERRORS = (
+PARSE_ERROR_PREFIXES = (
     "grpc: error unmarshalling request: ",
     "grpc: failed to unmarshal the received message",
 )
 
 # The errors that a transaction's operations can give when it is applied.
-_TXN_FAULTS = {
+_TXN_APPLY_ERRORS = {
     "etcdserver: key not found",
     "etcdserver: requested lease not found",
     "etcdserver: mvcc: required revision has been compacted",
@@ -86,26 +88,28 @@ def add_hash_revision(request: Any, response: Any) -> None:
     response.hash_revision = request.revision or response.header.revision
 
 
-def unknown_order(request: Any) -> bool:
+def has_invalid_sort_order(request: Any) -> bool:
     """sort option: would 3.7 refuse this range?"""
     return request.sort_order not in pb.RangeRequest.SortOrder.values()
 
 
-def txn_fault_order(request: Any, old: Reply, new: Reply) -> bool:
+def is_txn_error_order_difference(request: Any, old: RpcResult, new: RpcResult) -> bool:
     """faults in a txn: do both refuse, each with a fault that the request really has?
 
     Only excused when the request has two operations that can fail.
     """
-    both = {old.details, new.details} <= _TXN_FAULTS
-    return both and not old.ok and not new.ok and _fallible_operations(request) > 1
+    both_apply_errors = {old.details, new.details} <= _TXN_APPLY_ERRORS
+    return (
+        both_apply_errors and not old.ok and not new.ok and _count_fallible_operations(request) > 1
+    )
 
 
-def _fallible_operations(txn: Any) -> int:
+def _count_fallible_operations(txn: Any) -> int:
     count = 0
     for op in [*txn.success, *txn.failure]:
         match op.WhichOneof("request"):
             case "request_txn":
-                count += _fallible_operations(op.request_txn)
+                count += _count_fallible_operations(op.request_txn)
             case "request_range":
                 count += op.request_range.revision != 0
             case "request_put":
@@ -114,7 +118,7 @@ def _fallible_operations(txn: Any) -> int:
     return count
 
 
-class RememberedHashes:
+class CompactionHashTracker:
     """hash at compaction: what 3.7 may answer for revisions up to the compact revision.
 
     A newer server remembers the hash at each of its last compactions, until it restarts, from
@@ -125,35 +129,35 @@ class RememberedHashes:
     """
 
     def __init__(self) -> None:
-        self._empty: set[int] = set()
+        self._empty_revisions: set[int] = set()
         self._hashes: dict[int, tuple[int, int]] = {}
 
-    def note(self, request: Any, response: Any) -> None:
+    def record_hash(self, request: Any, response: Any) -> None:
         """Keep an answer given while ``revision`` was not compacted yet; and of one that nobody
         can know leave out the hash: "hash of nothing", above."""
         revision = request.revision or response.header.revision
-        if revision == response.compact_revision and revision in self._empty:
+        if revision == response.compact_revision and revision in self._empty_revisions:
             response.hash = 0
         elif revision > response.compact_revision:
             self._hashes[revision] = (response.hash, response.compact_revision)
 
-    def note_count(self, request: Any, response: Any) -> None:
+    def record_key_count(self, request: Any, response: Any) -> None:
         """Keep in mind at which revisions there was no key at all."""
         if request.count_only and request.key == request.range_end == b"\0" and not response.count:
-            self._empty.add(request.revision)
+            self._empty_revisions.add(request.revision)
 
-    def accepts(self, request: Any, reply: Reply) -> bool:
+    def is_valid_reply(self, request: Any, reply: RpcResult) -> bool:
         """Is this a right answer for a revision at or below the compact revision?"""
         if not reply.ok:
-            return reply == COMPACTED
+            return reply == COMPACTED_ERROR
         response = pb.HashKVResponse.FromString(reply.body)
         if response.hash_revision != request.revision:
             return False
         if response.compact_revision == request.revision:
             return True  # freshly computed; 3.5 gives nothing to compare it with
-        known = self._hashes.get(request.revision)
+        recorded = self._hashes.get(request.revision)
         return (
-            known is None
-            or request.revision in self._empty
-            or known == (response.hash, response.compact_revision)
+            recorded is None
+            or request.revision in self._empty_revisions
+            or recorded == (response.hash, response.compact_revision)
         )

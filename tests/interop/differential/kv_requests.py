@@ -5,123 +5,132 @@ from __future__ import annotations
 from typing import Any
 
 from kvorum.common.pb import etcdserverpb as pb
-from tests.interop.differential.picture import Picture
+from tests.interop.differential.picture import StoreModel
 
 MAX_TXN_OPS = 128
 
 
-def range_request(at: Picture, *, in_txn: bool = False) -> Any:
-    key = b"" if at.chance(1) else at.key()
-    request = pb.RangeRequest(key=key, range_end=at.range_end(key))
-    if at.chance(20):
+def make_range_request(model: StoreModel, *, in_txn: bool = False) -> Any:
+    key = b"" if model.percent_chance(1) else model.pick_key()
+    request = pb.RangeRequest(key=key, range_end=model.pick_range_end(key))
+    if model.percent_chance(20):
         request.key, request.range_end = b"\0", b"\0"
-    if at.chance(35):
-        request.limit = at.rng.choice([1, 1, 2, 3, 5, 8, 13, 30, 1000, -1, (1 << 63) - 1])
-    if at.chance(6 if in_txn else 40):
-        request.revision = at.any_revision()
-    if at.chance(45):
-        request.sort_order = at.rng.choice([0, 1, 2])
-        request.sort_target = at.rng.choice([0, 1, 2, 3, 4])
-    request.serializable = at.chance(30)
-    request.keys_only = at.chance(12)
-    request.count_only = at.chance(10)
-    if at.chance(15):
-        _add_filters(at, request)
+    if model.percent_chance(35):
+        request.limit = model.rng.choice([1, 1, 2, 3, 5, 8, 13, 30, 1000, -1, (1 << 63) - 1])
+    if model.percent_chance(6 if in_txn else 40):
+        request.revision = model.pick_any_revision()
+    if model.percent_chance(45):
+        request.sort_order = model.rng.choice([0, 1, 2])
+        request.sort_target = model.rng.choice([0, 1, 2, 3, 4])
+    request.serializable = model.percent_chance(30)
+    request.keys_only = model.percent_chance(12)
+    request.count_only = model.percent_chance(10)
+    if model.percent_chance(15):
+        _add_revision_filters(model, request)
     return request
 
 
-def _add_filters(at: Picture, request: Any) -> None:
+def _add_revision_filters(model: StoreModel, request: Any) -> None:
     for name in ("min_mod", "max_mod", "min_create", "max_create"):
-        if at.chance(40):
-            value = at.rng.choice([at.past(), at.past(), at.revision + 9, -3])
+        if model.percent_chance(40):
+            value = model.rng.choice(
+                [
+                    model.pick_readable_revision(),
+                    model.pick_readable_revision(),
+                    model.revision + 9,
+                    -3,
+                ]
+            )
             setattr(request, f"{name}_revision", value)
 
 
-def put_request(at: Picture, key: bytes | None = None, *, in_txn: bool = False) -> Any:
-    request = pb.PutRequest(key=at.key() if key is None else key, value=at.value())
-    request.lease = at.lease()
-    request.prev_kv = at.chance(25)
-    if at.chance(4 if in_txn else 10):
-        request.ignore_value = at.chance(50)
-        request.ignore_lease = at.chance(50)
-        if at.chance(85):
-            _make_consistent(request)
-    if in_txn and at.chance(70):
+def make_put_request(model: StoreModel, key: bytes | None = None, *, in_txn: bool = False) -> Any:
+    request = pb.PutRequest(key=model.pick_key() if key is None else key, value=model.pick_value())
+    request.lease = model.pick_lease_for_put()
+    request.prev_kv = model.percent_chance(25)
+    if model.percent_chance(4 if in_txn else 10):
+        request.ignore_value = model.percent_chance(50)
+        request.ignore_lease = model.percent_chance(50)
+        if model.percent_chance(85):
+            _clear_ignored_put_fields(request)
+    if in_txn and model.percent_chance(70):
         request.lease = 0
     return request
 
 
-def _make_consistent(request: Any) -> None:
+def _clear_ignored_put_fields(request: Any) -> None:
     if request.ignore_value:
         request.value = b""
     if request.ignore_lease:
         request.lease = 0
 
 
-def delete_request(at: Picture, key: bytes | None = None) -> Any:
-    key = at.key() if key is None else key
-    end = at.range_end(key) if at.chance(30) else b""
-    return pb.DeleteRangeRequest(key=key, range_end=end, prev_kv=at.chance(40))
+def make_delete_request(model: StoreModel, key: bytes | None = None) -> Any:
+    key = model.pick_key() if key is None else key
+    end = model.pick_range_end(key) if model.percent_chance(30) else b""
+    return pb.DeleteRangeRequest(key=key, range_end=end, prev_kv=model.percent_chance(40))
 
 
-def txn_request(at: Picture) -> Any:
+def make_txn_request(model: StoreModel) -> Any:
     """A transaction, nested up to two levels below the top, that no etcd crashes on."""
-    if at.chance(1.5):
-        return _crowded_txn(at)
-    txn = _txn(at, depth=0, taken=None if at.chance(12) else set())
-    _defuse(txn)
+    if model.percent_chance(1.5):
+        return _make_txn_at_op_limit(model)
+    txn = _make_nested_txn(model, depth=0, used_keys=None if model.percent_chance(12) else set())
+    _clear_flags_that_crash_etcd(txn)
     return txn
 
 
-def _txn(at: Picture, depth: int, taken: set[bytes] | None) -> Any:
-    """``taken``: keys written already, to keep writes apart; None lets them clash."""
-    txn = pb.TxnRequest(compare=[compare(at) for _ in range(at.rng.choice([0, 1, 1, 2, 3]))])
+def _make_nested_txn(model: StoreModel, depth: int, used_keys: set[bytes] | None) -> Any:
+    """``used_keys``: keys written already, to keep writes apart; None lets them clash."""
+    txn = pb.TxnRequest(
+        compare=[make_txn_compare(model) for _ in range(model.rng.choice([0, 1, 1, 2, 3]))]
+    )
     for branch in (txn.success, txn.failure):
-        for _ in range(at.rng.choice([0, 1, 1, 2, 3, 4])):
-            branch.append(_operation(at, depth, taken))
+        for _ in range(model.rng.choice([0, 1, 1, 2, 3, 4])):
+            branch.append(_make_txn_op(model, depth, used_keys))
     return txn
 
 
-def _operation(at: Picture, depth: int, taken: set[bytes] | None) -> Any:
-    roll = at.rng.random()
+def _make_txn_op(model: StoreModel, depth: int, used_keys: set[bytes] | None) -> Any:
+    roll = model.rng.random()
     if roll < 0.01:
         return pb.RequestOp()
     if roll < 0.30:
-        return pb.RequestOp(request_range=range_request(at, in_txn=True))
+        return pb.RequestOp(request_range=make_range_request(model, in_txn=True))
     if roll < 0.42 and depth < 2:
-        return pb.RequestOp(request_txn=_txn(at, depth + 1, taken))
-    key = _free_key(at, taken)
+        return pb.RequestOp(request_txn=_make_nested_txn(model, depth + 1, used_keys))
+    key = _pick_unused_key(model, used_keys)
     if roll < 0.85:
-        return pb.RequestOp(request_put=put_request(at, key, in_txn=True))
-    delete = delete_request(at, key)
-    if taken is not None:
+        return pb.RequestOp(request_put=make_put_request(model, key, in_txn=True))
+    delete = make_delete_request(model, key)
+    if used_keys is not None:
         delete.range_end = b""
     return pb.RequestOp(request_delete_range=delete)
 
 
-def _free_key(at: Picture, taken: set[bytes] | None) -> bytes:
-    key = at.key()
-    if taken is None:
-        return b"" if at.chance(3) else key
+def _pick_unused_key(model: StoreModel, used_keys: set[bytes] | None) -> bytes:
+    key = model.pick_key()
+    if used_keys is None:
+        return b"" if model.percent_chance(3) else key
     for _ in range(20):
-        if key not in taken:
+        if key not in used_keys:
             break
-        key = at.key()
-    taken.add(key)
+        key = model.pick_key()
+    used_keys.add(key)
     return key
 
 
-def _crowded_txn(at: Picture) -> Any:
+def _make_txn_at_op_limit(model: StoreModel) -> Any:
     """More operations than allowed, or just as many, on one level or over two."""
-    count = at.rng.choice([MAX_TXN_OPS, MAX_TXN_OPS + 1])
+    count = model.rng.choice([MAX_TXN_OPS, MAX_TXN_OPS + 1])
     ops = [pb.RequestOp(request_put=pb.PutRequest(key=b"crowd%03d" % n)) for n in range(count)]
-    match at.rng.randrange(3):
+    match model.rng.randrange(3):
         case 0:
             return pb.TxnRequest(success=ops)
         case 1:
-            one = compare(at)
-            one.ClearField("range_end")  # "many keys compared" in ``differences.py``
-            return pb.TxnRequest(compare=[one] * count, failure=ops[:1])
+            comparison = make_txn_compare(model)
+            comparison.ClearField("range_end")  # "many keys compared" in ``differences.py``
+            return pb.TxnRequest(compare=[comparison] * count, failure=ops[:1])
         case _:
             inner = pb.RequestOp(request_txn=pb.TxnRequest(success=ops[:40]))
             return pb.TxnRequest(success=[*ops[40:], inner])
@@ -130,47 +139,51 @@ def _crowded_txn(at: Picture) -> Any:
 _COMPARE_FIELDS = ["version", "create_revision", "mod_revision", "value", "lease"]
 
 
-def compare(at: Picture) -> Any:
-    key = b"" if at.chance(0.5) else at.key()
-    made = pb.Compare(key=key, result=at.rng.choice([0, 0, 1, 2, 3]))
-    made.target = at.rng.randrange(5)
-    if at.chance(2):
-        made.target = at.rng.choice([17, -2])
-    if at.chance(2):
-        made.result = at.rng.choice([9, -1])
-    if at.chance(20):
-        made.range_end = at.range_end(key)
-    if at.chance(94):
-        _fill_union(at, made, key)
-    return made
+def make_txn_compare(model: StoreModel) -> Any:
+    key = b"" if model.percent_chance(0.5) else model.pick_key()
+    comparison = pb.Compare(key=key, result=model.rng.choice([0, 0, 1, 2, 3]))
+    comparison.target = model.rng.randrange(5)
+    if model.percent_chance(2):
+        comparison.target = model.rng.choice([17, -2])
+    if model.percent_chance(2):
+        comparison.result = model.rng.choice([9, -1])
+    if model.percent_chance(20):
+        comparison.range_end = model.pick_range_end(key)
+    if model.percent_chance(94):
+        _set_compare_operand(model, comparison, key)
+    return comparison
 
 
-def _fill_union(at: Picture, made: Any, key: bytes) -> None:
+def _set_compare_operand(model: StoreModel, comparison: Any, key: bytes) -> None:
     """Mostly the field that fits the target, and a value near the real one."""
-    fits = made.target in range(5) and at.chance(95)
-    name = _COMPARE_FIELDS[made.target if fits else at.rng.randrange(5)]
-    known = at.live.get(key)
+    matches_target = comparison.target in range(5) and model.percent_chance(95)
+    name = _COMPARE_FIELDS[comparison.target if matches_target else model.rng.randrange(5)]
+    current = model.live_kvs.get(key)
     if name == "value":
-        made.value = known.value if known is not None and at.chance(60) else at.value()
+        comparison.value = (
+            current.value
+            if current is not None and model.percent_chance(60)
+            else model.pick_value()
+        )
         return
-    near = getattr(known, name) if known is not None else 0
-    setattr(made, name, near + at.rng.choice([0, 0, 0, 0, 1, -1, 7, -near]))
+    actual = getattr(current, name) if current is not None else 0
+    setattr(comparison, name, actual + model.rng.choice([0, 0, 0, 0, 1, -1, 7, -actual]))
 
 
-def _defuse(txn: Any) -> None:
+def _clear_flags_that_crash_etcd(txn: Any) -> None:
     """Real servers crash when a put needs a previous pair that the transaction has deleted.
 
     The duplicate check misses that only for open and inverted ranges, so ignore_value and
     ignore_lease go wherever such a delete is about.
     """
-    puts, deletes = _collect(txn)
+    puts, deletes = _collect_puts_and_deletes(txn)
     if not any(len(d.range_end) > 0 and d.range_end <= d.key for d in deletes):
         return
     for put in puts:
         put.ignore_value = put.ignore_lease = False
 
 
-def _collect(txn: Any) -> tuple[list[Any], list[Any]]:
+def _collect_puts_and_deletes(txn: Any) -> tuple[list[Any], list[Any]]:
     puts: list[Any] = []
     deletes: list[Any] = []
     for op in [*txn.success, *txn.failure]:
@@ -180,7 +193,7 @@ def _collect(txn: Any) -> tuple[list[Any], list[Any]]:
             case "request_delete_range":
                 deletes.append(op.request_delete_range)
             case "request_txn":
-                inner_puts, inner_deletes = _collect(op.request_txn)
+                inner_puts, inner_deletes = _collect_puts_and_deletes(op.request_txn)
                 puts += inner_puts
                 deletes += inner_deletes
     return puts, deletes

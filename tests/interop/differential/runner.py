@@ -15,131 +15,152 @@ from tests.harness.rpc import (
     LEASE_LEASES,
     LEASE_REVOKE,
     RANGE,
-    Reply,
+    RpcResult,
 )
-from tests.interop.differential.compare import Comparer, response_type, session_differences
-from tests.interop.differential.generator import Generator
-from tests.interop.differential.picture import LEASES, UNKNOWN_LEASES
-from tests.interop.differential.steps import Kind, Step, shorten
-from tests.interop.differential.target import Target
+from tests.interop.differential.compare import (
+    ResponseComparator,
+    diff_watch_sessions,
+    get_response_type,
+)
+from tests.interop.differential.generator import RequestGenerator
+from tests.interop.differential.picture import LEASE_IDS, UNKNOWN_LEASE_IDS
+from tests.interop.differential.steps import RequestStep, StepKind, truncate_quoted_strings
+from tests.interop.differential.target import ServerDriver
 
-CHUNK = 50
+STEPS_PER_CHUNK = 50
 CHECKPOINT_CHUNKS = 20
 
 
 @dataclass(slots=True)
-class Mismatch(AssertionError):
+class ResponseMismatchError(AssertionError):
     """The first difference found, with all that is needed to see it again."""
 
     position: int
-    step: Step | None
+    step: RequestStep | None
     old: str
     new: str
 
     def __str__(self) -> str:
-        asked = "(watches)" if self.step is None else self.step.describe()
-        return f"step {self.position}: {asked}\n  reference: {self.old}\n  tested:    {self.new}"
+        description = "(watches)" if self.step is None else self.step.describe()
+        return (
+            f"step {self.position}: {description}\n  reference: {self.old}\n  tested:    {self.new}"
+        )
 
 
-class Runner:
+class DifferentialRunner:
     """Two targets in lock step, a chunk of steps at a time."""
 
-    def __init__(self, old: Target, new: Target, *, keep_going: bool = False) -> None:
+    def __init__(self, old: ServerDriver, new: ServerDriver, *, keep_going: bool = False) -> None:
         self._keep_going = keep_going
         self.old = old
         self.new = new
-        self.comparer = Comparer(newer=new.newer)
-        self.done: list[Step] = []
+        self.comparator = ResponseComparator(newer=new.newer)
+        self.executed_steps: list[RequestStep] = []
         self.outcomes: Counter[str] = Counter()
-        self.mismatches: dict[str, Mismatch] = {}
-        self.events = 0
+        self.mismatches: dict[str, ResponseMismatchError] = {}
+        self.event_count = 0
         self._pool = ThreadPoolExecutor(2)
 
-    def generate(self, generator: Generator, count: int) -> None:
+    def run_generated_steps(self, generator: RequestGenerator, count: int) -> None:
         """``count`` fresh steps."""
-        for number in range(-(-count // CHUNK)):
-            steps = generator.take(min(CHUNK, count - number * CHUNK))
-            replies = self.run(steps)
+        for number in range(-(-count // STEPS_PER_CHUNK)):
+            steps = generator.generate_batch(min(STEPS_PER_CHUNK, count - number * STEPS_PER_CHUNK))
+            replies = self.run_steps(steps)
             if number % CHECKPOINT_CHUNKS == CHECKPOINT_CHUNKS - 1:
-                self.checkpoint()
-            generator.observe(steps, replies)
-            self._refresh(generator)
-        self.checkpoint()
+                self.compare_watches()
+            generator.update_model(steps, replies)
+            self._refresh_model(generator)
+        self.compare_watches()
 
-    def _refresh(self, generator: Generator) -> None:
-        now = self.old.everything_now()
-        generator.at.refresh(now.kvs, now.header.revision)
+    def _refresh_model(self, generator: RequestGenerator) -> None:
+        response = self.old.get_all_keys()
+        generator.model.refresh(response.kvs, response.header.revision)
 
-    def replay(self, steps: Sequence[Step]) -> None:
-        for first in range(0, len(steps), CHUNK):
-            self.run(steps[first : first + CHUNK])
-        self.checkpoint()
+    def replay_steps(self, steps: Sequence[RequestStep]) -> None:
+        for first in range(0, len(steps), STEPS_PER_CHUNK):
+            self.run_steps(steps[first : first + STEPS_PER_CHUNK])
+        self.compare_watches()
 
-    def run(self, steps: Sequence[Step]) -> list[Reply]:
+    def run_steps(self, steps: Sequence[RequestStep]) -> list[RpcResult]:
         """The reference's replies; Mismatch if the other server's differ."""
-        first = len(self.done)
-        self.done.extend(steps)
-        old, new = self._pool.map(lambda target: target.run(steps), (self.old, self.new))
+        first = len(self.executed_steps)
+        self.executed_steps.extend(steps)
+        old, new = self._pool.map(lambda target: target.run_steps(steps), (self.old, self.new))
         for number, step in enumerate(steps):
-            self._count(step, old[number])
-            if not self.comparer.same(step, old[number], new[number]):
-                self._differ(first + number, step, old[number], new[number])
+            self._count_outcome(step, old[number])
+            if not self.comparator.is_equivalent(step, old[number], new[number]):
+                self._report_mismatch(first + number, step, old[number], new[number])
         return old
 
-    def _differ(self, position: int, step: Step, old: Reply, new: Reply) -> None:
+    def _report_mismatch(
+        self, position: int, step: RequestStep, old: RpcResult, new: RpcResult
+    ) -> None:
         """Stop, or keep the first mismatch of each sort."""
-        mismatch = Mismatch(position, step, _text(step, old), _text(step, new))
+        mismatch = ResponseMismatchError(
+            position, step, _format_reply(step, old), _format_reply(step, new)
+        )
         if not self._keep_going or self.new.fault is not None:
             raise mismatch
-        sort = f"{step.kind} {step.path} {old.code} {old.details} {new.code} {new.details}"
-        self.mismatches.setdefault(sort, mismatch)
+        signature = f"{step.kind} {step.path} {old.code} {old.details} {new.code} {new.details}"
+        self.mismatches.setdefault(signature, mismatch)
 
-    def _count(self, step: Step, reply: Reply) -> None:
+    def _count_outcome(self, step: RequestStep, reply: RpcResult) -> None:
         """For the run's own coverage: which methods gave which outcomes."""
-        name = step.path.rsplit("/", 1)[-1] if step.kind is Kind.CALL else step.kind.value
+        name = step.path.rsplit("/", 1)[-1] if step.kind is StepKind.CALL else step.kind.value
         text = reply.details.split(" (", 1)[0] if reply.code != "INTERNAL" else "unparsable"
         outcome = "not for the reference" if step.new_only else text or reply.code
         self.outcomes[f"{name}: {outcome}"] += 1
 
-    def checkpoint(self) -> None:
+    def compare_watches(self) -> None:
         """Every watch has what is due to it, and the same on both."""
-        self.run([Step(Kind.BARRIER)])
+        self.run_steps([RequestStep(StepKind.BARRIER)])
         pairs = zip(self.old.all_sessions, self.new.all_sessions, strict=True)
         for old, new in pairs:
-            self.events += sum(len(record.events) for record in old.records)
-            for difference in session_differences(old, new):
-                mismatch = Mismatch(len(self.done), None, shorten(difference), "")
+            self.event_count += sum(len(record.events) for record in old.records)
+            for difference in diff_watch_sessions(old, new):
+                mismatch = ResponseMismatchError(
+                    len(self.executed_steps), None, truncate_quoted_strings(difference), ""
+                )
                 if not self._keep_going:
                     raise mismatch
                 self.mismatches.setdefault("watches", mismatch)
 
-    def let_leases_expire(self) -> None:
+    def run_lease_expiry_steps(self) -> None:
         """Nothing else is written meanwhile, so the deletions have a known revision."""
         grants = [pb.LeaseGrantRequest(TTL=ttl, ID=900 + ttl) for ttl in (1, 3)]
-        self.run(
-            [Step(Kind.EXPIRE, LEASE_GRANT.path, grant.SerializeToString()) for grant in grants]
+        self.run_steps(
+            [
+                RequestStep(StepKind.EXPIRE, LEASE_GRANT.path, grant.SerializeToString())
+                for grant in grants
+            ]
         )
 
     def compare_state(self) -> None:
         """Live pairs, leases and the hash of the whole history."""
-        self.run(
+        self.run_steps(
             [
-                _call(RANGE, pb.RangeRequest(key=b"\0", range_end=b"\0")),
-                _call(LEASE_LEASES, pb.LeaseLeasesRequest()),
-                _call(HASH_KV, pb.HashKVRequest()),
+                _make_call_step(RANGE, pb.RangeRequest(key=b"\0", range_end=b"\0")),
+                _make_call_step(LEASE_LEASES, pb.LeaseLeasesRequest()),
+                _make_call_step(HASH_KV, pb.HashKVRequest()),
             ]
         )
 
     def compact_all(self) -> None:
         """A compaction at the current revision that is done when it returns."""
-        revision = self.old.everything_now().header.revision
-        self.run([_call(COMPACT, pb.CompactionRequest(revision=revision, physical=True))])
+        revision = self.old.get_all_keys().header.revision
+        self.run_steps(
+            [_make_call_step(COMPACT, pb.CompactionRequest(revision=revision, physical=True))]
+        )
 
-    def restart(self) -> None:
+    def restart_servers(self) -> None:
         """Restart both. See "negative lease" in ``differences.py`` for what goes before."""
-        negative = [pb.LeaseRevokeRequest(ID=number) for number in (*LEASES, *UNKNOWN_LEASES)]
-        self.run([_call(LEASE_REVOKE, request) for request in negative if request.ID < 0])
-        list(self._pool.map(Target.restart, (self.old, self.new)))
+        revokes = [
+            pb.LeaseRevokeRequest(ID=lease_id) for lease_id in (*LEASE_IDS, *UNKNOWN_LEASE_IDS)
+        ]
+        self.run_steps(
+            [_make_call_step(LEASE_REVOKE, request) for request in revokes if request.ID < 0]
+        )
+        list(self._pool.map(ServerDriver.restart, (self.old, self.new)))
 
     def close(self) -> None:
         self._pool.shutdown()
@@ -147,15 +168,15 @@ class Runner:
         self.new.close()
 
 
-def _text(step: Step, reply: Reply) -> str:
+def _format_reply(step: RequestStep, reply: RpcResult) -> str:
     if not reply.ok:
         return f"{reply.code}: {reply.details}"
-    kind = response_type(step)
-    if kind is None:
+    message_type = get_response_type(step)
+    if message_type is None:
         return reply.body[:500].hex()
-    shown = shorten(str(kind.FromString(reply.body)).replace("\n", " "))
-    return shown if len(shown) < 6000 else shown[:6000] + " ..."
+    text = truncate_quoted_strings(str(message_type.FromString(reply.body)).replace("\n", " "))
+    return text if len(text) < 6000 else text[:6000] + " ..."
 
 
-def _call(rpc: object, request: object) -> Step:
-    return Step(Kind.CALL, rpc.path, request.SerializeToString())  # type: ignore[attr-defined]
+def _make_call_step(rpc: object, request: object) -> RequestStep:
+    return RequestStep(StepKind.CALL, rpc.path, request.SerializeToString())  # type: ignore[attr-defined]

@@ -8,36 +8,38 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-def shrink(steps: Sequence[T], fails: Callable[[list[T]], bool], budget: int = 40) -> list[T]:
+def shrink_failing_sequence(
+    steps: Sequence[T], fails: Callable[[list[T]], bool], budget: int = 40
+) -> list[T]:
     """A shorter sequence that still fails, after at most ``budget`` tries.
 
     The last step is the one that showed the failure and always stays. First ever longer tails of
     the sequence are tried, then ever smaller pieces are left out.
     """
-    tries = _Budget(fails, budget)
-    kept = _shortest_tail(list(steps), tries)
-    size = len(kept) // 2
-    while size >= 1 and tries.left > 0:
-        kept = _without_pieces(kept, size, tries)
+    predicate = _BudgetedPredicate(fails, budget)
+    remaining = _find_short_failing_suffix(list(steps), predicate)
+    size = len(remaining) // 2
+    while size >= 1 and predicate.attempts_left > 0:
+        remaining = _remove_unneeded_chunks(remaining, size, predicate)
         size //= 2
-    return kept
+    return remaining
 
 
-class _Budget:
+class _BudgetedPredicate:
     """Counts the tries; out of budget, nothing fails any more."""
 
-    def __init__(self, fails: Callable[[list[T]], bool], left: int) -> None:
+    def __init__(self, fails: Callable[[list[T]], bool], max_attempts: int) -> None:
         self._fails = fails
-        self.left = left
+        self.attempts_left = max_attempts
 
     def __call__(self, candidate: list[T]) -> bool:
-        if self.left <= 0:
+        if self.attempts_left <= 0:
             return False
-        self.left -= 1
+        self.attempts_left -= 1
         return self._fails(candidate)
 
 
-def _shortest_tail(steps: list[T], fails: _Budget) -> list[T]:
+def _find_short_failing_suffix(steps: list[T], fails: _BudgetedPredicate) -> list[T]:
     length = 1
     while length < len(steps):
         if fails(steps[-length:]):
@@ -46,7 +48,7 @@ def _shortest_tail(steps: list[T], fails: _Budget) -> list[T]:
     return steps
 
 
-def _without_pieces(steps: list[T], size: int, fails: _Budget) -> list[T]:
+def _remove_unneeded_chunks(steps: list[T], size: int, fails: _BudgetedPredicate) -> list[T]:
     start = 0
     while start < len(steps) - 1:
         end = min(start + size, len(steps) - 1)

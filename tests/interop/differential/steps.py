@@ -8,10 +8,10 @@ from enum import Enum
 from typing import Any
 
 from kvorum.common.pb import etcdserverpb as pb
-from tests.harness.rpc import BY_PATH, KEEP_ALIVE_PATH, WATCH_PATH, Reply
+from tests.harness.rpc import KEEP_ALIVE_PATH, METHODS_BY_PATH, WATCH_PATH, RpcResult
 
 
-class Kind(Enum):
+class StepKind(Enum):
     """What a step does. Every kind but CALL is a small procedure of the target's."""
 
     CALL = "call"
@@ -27,7 +27,7 @@ class Kind(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class RequestStep:
     """A request and where it goes.
 
     ``new_only``: etcd 3.5 must not get it, because it would crash on it or answers in its own way;
@@ -35,38 +35,38 @@ class Step:
     ``differences.py``.
     """
 
-    kind: Kind
+    kind: StepKind
     path: str = ""
     request: bytes = b""
     stream: int = 0
     watch_id: int = 0
     new_only: str = ""
-    expected: Reply | None = None
+    expected: RpcResult | None = None
 
     def describe(self) -> str:
         text = f"{self.kind.value} {self.path} stream={self.stream} watch_id={self.watch_id}"
-        message = self.parsed()
-        shown = shorten(str(message).replace("\n", " "))
-        return f"{text}\n    bytes: {self.request[:400].hex()}\n    {{{shown}}}"
+        message = self.parse_request()
+        summary = truncate_quoted_strings(str(message).replace("\n", " "))
+        return f"{text}\n    bytes: {self.request[:400].hex()}\n    {{{summary}}}"
 
-    def parsed(self) -> Any:
+    def parse_request(self) -> Any:
         """The request as a message, or None if it is not one on purpose."""
-        kind = _request_type(self)
+        message_type = _get_request_type(self)
         try:
-            return None if kind is None else kind.FromString(self.request)
+            return None if message_type is None else message_type.FromString(self.request)
         except Exception:  # the protobuf library's own exception type is not public
             return None
 
 
-def shorten(text: str) -> str:
+def truncate_quoted_strings(text: str) -> str:
     """Long strings inside ``text`` cut, so that a report stays readable."""
     return re.sub(r'("[^"]{60})[^"]{20,}"', r'\1..."', text)
 
 
-_STREAM_REQUESTS = {WATCH_PATH: pb.WatchRequest, KEEP_ALIVE_PATH: pb.LeaseKeepAliveRequest}
+_STREAM_REQUEST_TYPES = {WATCH_PATH: pb.WatchRequest, KEEP_ALIVE_PATH: pb.LeaseKeepAliveRequest}
 
 
-def _request_type(step: Step) -> Any:
-    if step.path in BY_PATH:
-        return BY_PATH[step.path].request
-    return _STREAM_REQUESTS.get(step.path)
+def _get_request_type(step: RequestStep) -> Any:
+    if step.path in METHODS_BY_PATH:
+        return METHODS_BY_PATH[step.path].request
+    return _STREAM_REQUEST_TYPES.get(step.path)

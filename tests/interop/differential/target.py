@@ -7,50 +7,55 @@ from collections.abc import Callable, Sequence
 from typing import Any, ClassVar
 
 from kvorum.common.pb import etcdserverpb as pb
-from tests.harness.member import Member
+from tests.harness.member import MemberProcess
 from tests.harness.rpc import (
-    BY_PATH,
     COMPACT,
     KEEP_ALIVE_PATH,
     LEASE_GRANT,
     LEASE_REVOKE,
+    METHODS_BY_PATH,
     PUT,
     RANGE,
-    Client,
-    Reply,
-    RpcFailed,
+    GrpcClient,
+    RpcFailedError,
+    RpcResult,
 )
-from tests.interop.differential.steps import Kind, Step
-from tests.interop.differential.watches import Change, HistorySession, WatchFault, WatchSession
+from tests.interop.differential.steps import RequestStep, StepKind
+from tests.interop.differential.watches import (
+    FullHistoryWatchSession,
+    HistoryEvent,
+    WatchSession,
+    WatchViolationError,
+)
 
-WAIT_SECONDS = 15.0
-_LOST = {"DEADLINE_EXCEEDED", "UNAVAILABLE"}  # no answer at all: no use in going on
+KEEP_ALIVE_TIMEOUT_SECONDS = 15.0
+_FATAL_STATUS_CODES = {"DEADLINE_EXCEEDED", "UNAVAILABLE"}  # no answer at all: no use in going on
 
 
-class KeepAlives:
+class KeepAliveStream:
     """A lease keep-alive stream used as request and reply, reopened when it has ended."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: GrpcClient) -> None:
         self._client = client
-        self._answers: queue.SimpleQueue[Reply] = queue.SimpleQueue()
-        self._open()
+        self._replies: queue.SimpleQueue[RpcResult] = queue.SimpleQueue()
+        self._open_stream()
 
-    def _open(self) -> None:
-        self._stream = self._client.stream(KEEP_ALIVE_PATH)
-        self._stream.start(lambda body: self._answers.put(Reply(body)), self._answers.put)
+    def _open_stream(self) -> None:
+        self._stream = self._client.open_stream(KEEP_ALIVE_PATH)
+        self._stream.start(lambda body: self._replies.put(RpcResult(body)), self._replies.put)
 
-    def ask(self, request: bytes) -> Reply:
+    def send_and_receive(self, request: bytes) -> RpcResult:
         self._stream.send(request)
-        answer = self._answers.get(timeout=WAIT_SECONDS)
-        if not answer.ok:
-            self._open()
-        return answer
+        reply = self._replies.get(timeout=KEEP_ALIVE_TIMEOUT_SECONDS)
+        if not reply.ok:
+            self._open_stream()
+        return reply
 
     def close(self) -> None:
         self._stream.close()
 
 
-class Target:
+class ServerDriver:
     """Runs steps one after the other, keeps each step's reply and all watch sessions.
 
     ``newer``: the server follows 3.7. ``calls`` replaces the unary transport, for tests that
@@ -59,176 +64,178 @@ class Target:
 
     def __init__(
         self,
-        member: Member,
+        member: MemberProcess,
         *,
         newer: bool = False,
-        calls: Callable[[Client, Step], Reply] | None = None,
+        calls: Callable[[GrpcClient, RequestStep], RpcResult] | None = None,
     ) -> None:
         self.member = member
         self.newer = newer
         self.revision = 1
         self.compacted = 0
-        self.fault: Reply | None = None
+        self.fault: RpcResult | None = None
         self.closed_sessions: list[WatchSession] = []
-        self._calls = calls or _plain_call
+        self._transport = calls or _send_unary_request
         self._connect([])
 
-    def _connect(self, history: list[Change]) -> None:
-        self.client = Client(self.member.endpoint).wait_connected()
-        self.everything = HistorySession(self.client, history)
+    def _connect(self, history: list[HistoryEvent]) -> None:
+        self.client = GrpcClient(self.member.endpoint).wait_connected()
+        self.history_session = FullHistoryWatchSession(self.client, history)
         self.sessions: dict[int, WatchSession] = {}
-        self.keep_alives = KeepAlives(self.client)
+        self.keep_alive_stream = KeepAliveStream(self.client)
 
     @property
     def all_sessions(self) -> list[WatchSession]:
         """Every watch stream so far, in an order that is the same on both servers."""
-        return [self.everything, *self.closed_sessions, *self.sessions.values()]
+        return [self.history_session, *self.closed_sessions, *self.sessions.values()]
 
-    def run(self, steps: Sequence[Step]) -> list[Reply]:
-        return [self.run_one(step) for step in steps]
+    def run_steps(self, steps: Sequence[RequestStep]) -> list[RpcResult]:
+        return [self.run_step(step) for step in steps]
 
-    def run_one(self, step: Step) -> Reply:
+    def run_step(self, step: RequestStep) -> RpcResult:
         """A reply with code FAULT when the server broke a promise; all later ones are then, too."""
         if self.fault is None:
             try:
                 if step.new_only and not self.newer:
-                    return self._skip(step)
-                return self._ACTIONS[step.kind](self, step)
-            except (WatchFault, queue.Empty, RpcFailed) as fault:
-                self.fault = Reply(b"", "FAULT", f"{type(fault).__name__} {fault}")
+                    return self._skip_step(step)
+                return self._STEP_HANDLERS[step.kind](self, step)
+            except (WatchViolationError, queue.Empty, RpcFailedError) as error:
+                self.fault = RpcResult(b"", "FAULT", f"{type(error).__name__} {error}")
         return self.fault
 
-    def _skip(self, step: Step) -> Reply:
+    def _skip_step(self, step: RequestStep) -> RpcResult:
         """A step that is not for this server. It has the stream all the same: sessions are paired
         by the order of their beginnings."""
-        if step.kind is Kind.WATCH_CREATE:
-            self.session(step.stream)
-        return Reply(b"")
+        if step.kind is StepKind.WATCH_CREATE:
+            self.get_watch_session(step.stream)
+        return RpcResult(b"")
 
-    def _call(self, step: Step) -> Reply:
+    def _run_unary_call(self, step: RequestStep) -> RpcResult:
         if step.path == COMPACT.path:
-            self.settle()  # or it were chance whether a slow watch is cancelled
-        reply = self._calls(self.client, step)
-        if reply.code in _LOST:
-            self.fault = Reply(b"", "FAULT", f"{reply.code}: {reply.details}")
-        self._observe(step, reply)
+            self.wait_for_watch_events()  # or it were chance whether a slow watch is cancelled
+        reply = self._transport(self.client, step)
+        if reply.code in _FATAL_STATUS_CODES:
+            self.fault = RpcResult(b"", "FAULT", f"{reply.code}: {reply.details}")
+        self._update_revisions(step, reply)
         return reply
 
-    def _observe(self, step: Step, reply: Reply) -> None:
-        rpc = BY_PATH.get(step.path)
+    def _update_revisions(self, step: RequestStep, reply: RpcResult) -> None:
+        rpc = METHODS_BY_PATH.get(step.path)
         if rpc is None or not reply.ok:
             return
         self.revision = max(self.revision, rpc.response.FromString(reply.body).header.revision)
         if rpc is COMPACT:
-            self.compacted = max(self.compacted, step.parsed().revision)
+            self.compacted = max(self.compacted, step.parse_request().revision)
 
-    def session(self, number: int) -> WatchSession:
-        session = self.sessions.get(number)
-        if session is None or session.ended is not None:
-            self._retire(number)
-            session = self.sessions[number] = self.new_session()
+    def get_watch_session(self, stream_id: int) -> WatchSession:
+        session = self.sessions.get(stream_id)
+        if session is None or session.end_status is not None:
+            self._close_watch_session(stream_id)
+            session = self.sessions[stream_id] = self.open_watch_session()
         return session
 
-    def new_session(self) -> WatchSession:
+    def open_watch_session(self) -> WatchSession:
         return WatchSession(self.client, trust_progress=self.newer)
 
-    def _retire(self, number: int) -> None:
-        session = self.sessions.pop(number, None)
+    def _close_watch_session(self, stream_id: int) -> None:
+        session = self.sessions.pop(stream_id, None)
         if session is not None:
             session.close()
             self.closed_sessions.append(session)
 
-    def _watch_create(self, step: Step) -> Reply:
-        return self.session(step.stream).create(step.parsed(), self.compacted)
+    def _create_watch(self, step: RequestStep) -> RpcResult:
+        return self.get_watch_session(step.stream).create_watch(
+            step.parse_request(), self.compacted
+        )
 
-    def _watch_cancel(self, step: Step) -> Reply:
-        session = self.session(step.stream)
+    def _cancel_watch(self, step: RequestStep) -> RpcResult:
+        session = self.get_watch_session(step.stream)
         if step.watch_id in session.by_id:
-            self._settle_history()
-            session.settle(self.everything.history, step.watch_id)
-        return session.cancel(step.parsed())
+            self._wait_for_history()
+            session.wait_for_expected_events(self.history_session.history, step.watch_id)
+        return session.cancel_watch(step.parse_request())
 
-    def _watch_progress(self, step: Step) -> Reply:
-        self.session(step.stream).send(step.parsed())
-        return Reply(b"")
+    def _request_watch_progress(self, step: RequestStep) -> RpcResult:
+        self.get_watch_session(step.stream).send(step.parse_request())
+        return RpcResult(b"")
 
-    def _watch_raw(self, step: Step) -> Reply:
-        session = self.session(step.stream)
-        self._settle_history()
-        session.settle(self.everything.history)
+    def _send_raw_watch_request(self, step: RequestStep) -> RpcResult:
+        session = self.get_watch_session(step.stream)
+        self._wait_for_history()
+        session.wait_for_expected_events(self.history_session.history)
         return session.send_raw(step.request)
 
-    def _watch_close(self, step: Step) -> Reply:
+    def _close_watch_stream(self, step: RequestStep) -> RpcResult:
         if step.stream in self.sessions:
-            self._settle_history()
-            self.sessions[step.stream].settle(self.everything.history)
-            self._retire(step.stream)
-        return Reply(b"")
+            self._wait_for_history()
+            self.sessions[step.stream].wait_for_expected_events(self.history_session.history)
+            self._close_watch_session(step.stream)
+        return RpcResult(b"")
 
-    def _keep_alive(self, step: Step) -> Reply:
-        return self.keep_alives.ask(step.request)
+    def _send_keep_alive(self, step: RequestStep) -> RpcResult:
+        return self.keep_alive_stream.send_and_receive(step.request)
 
-    def _grant_revoke(self, step: Step) -> Reply:
+    def _grant_and_revoke_lease(self, step: RequestStep) -> RpcResult:
         """A grant whose id the server may choose; the lease is gone again afterwards."""
-        granted = self.client.raw(LEASE_GRANT.path, step.request)
+        granted = self.client.call_raw(LEASE_GRANT.path, step.request)
         if not granted.ok:
             return granted
         lease = pb.LeaseGrantResponse.FromString(granted.body)
         self.client.call(LEASE_REVOKE, ID=lease.ID)
-        if step.parsed().ID == 0:
+        if step.parse_request().ID == 0:
             lease.ID = 1 if lease.ID > 0 else -1
-        return Reply(lease.SerializeToString())
+        return RpcResult(lease.SerializeToString())
 
-    def _expire(self, step: Step) -> Reply:
+    def _grant_lease_and_wait_for_expiry(self, step: RequestStep) -> RpcResult:
         """Attach keys to a short lease and wait until its end has deleted them."""
-        grant = step.parsed()
+        grant = step.parse_request()
         self.client.call(LEASE_GRANT, TTL=grant.TTL, ID=grant.ID)
         for name in (b"c", b"a", b"b"):
             key = b"expire/%d/%s" % (grant.ID, name)
             put = self.client.call(PUT, key=key, value=name, lease=grant.ID)
         self.revision = put.header.revision + 1
-        self._settle_history()
-        return Reply(b"")
+        self._wait_for_history()
+        return RpcResult(b"")
 
-    def _barrier(self, step: Step) -> Reply:
-        self.settle()
-        return Reply(b"")
+    def _run_watch_barrier(self, step: RequestStep) -> RpcResult:
+        self.wait_for_watch_events()
+        return RpcResult(b"")
 
-    def settle(self) -> None:
+    def wait_for_watch_events(self) -> None:
         """Wait until every open watch has everything up to the current revision."""
-        self._settle_history()
+        self._wait_for_history()
         for session in list(self.sessions.values()):
-            if session.ended is None:
-                session.settle(self.everything.history)
+            if session.end_status is None:
+                session.wait_for_expected_events(self.history_session.history)
 
-    def _settle_history(self) -> None:
-        self.everything.wait_revision(self.revision)
+    def _wait_for_history(self) -> None:
+        self.history_session.wait_for_revision(self.revision)
 
-    _ACTIONS: ClassVar[dict[Kind, Callable[[Target, Step], Reply]]] = {
-        Kind.CALL: _call,
-        Kind.WATCH_CREATE: _watch_create,
-        Kind.WATCH_CANCEL: _watch_cancel,
-        Kind.WATCH_PROGRESS: _watch_progress,
-        Kind.WATCH_RAW: _watch_raw,
-        Kind.WATCH_CLOSE: _watch_close,
-        Kind.KEEP_ALIVE: _keep_alive,
-        Kind.GRANT_REVOKE: _grant_revoke,
-        Kind.EXPIRE: _expire,
-        Kind.BARRIER: _barrier,
+    _STEP_HANDLERS: ClassVar[dict[StepKind, Callable[[ServerDriver, RequestStep], RpcResult]]] = {
+        StepKind.CALL: _run_unary_call,
+        StepKind.WATCH_CREATE: _create_watch,
+        StepKind.WATCH_CANCEL: _cancel_watch,
+        StepKind.WATCH_PROGRESS: _request_watch_progress,
+        StepKind.WATCH_RAW: _send_raw_watch_request,
+        StepKind.WATCH_CLOSE: _close_watch_stream,
+        StepKind.KEEP_ALIVE: _send_keep_alive,
+        StepKind.GRANT_REVOKE: _grant_and_revoke_lease,
+        StepKind.EXPIRE: _grant_lease_and_wait_for_expiry,
+        StepKind.BARRIER: _run_watch_barrier,
     }
 
-    def everything_now(self) -> Any:
+    def get_all_keys(self) -> Any:
         """All live pairs, for the generator's picture of the store and for final checks."""
         return self.client.call(RANGE, key=b"\0", range_end=b"\0")
 
     def restart(self) -> None:
         """A clean stop and start on the same folder; watches are cut off."""
-        self.settle()
-        history = self.everything.history
-        for number in list(self.sessions):
-            self._retire(number)
-        self.everything.close()
-        self.closed_sessions.append(self.everything)
+        self.wait_for_watch_events()
+        history = self.history_session.history
+        for stream_id in list(self.sessions):
+            self._close_watch_session(stream_id)
+        self.history_session.close()
+        self.closed_sessions.append(self.history_session)
         self.close()
         self.member.stop()
         self.member.start()
@@ -237,9 +244,9 @@ class Target:
     def close(self) -> None:
         for session in self.all_sessions:
             session.close()
-        self.keep_alives.close()
+        self.keep_alive_stream.close()
         self.client.close()
 
 
-def _plain_call(client: Client, step: Step) -> Reply:
-    return client.raw(step.path, step.request)
+def _send_unary_request(client: GrpcClient, step: RequestStep) -> RpcResult:
+    return client.call_raw(step.path, step.request)

@@ -8,109 +8,109 @@ from typing import Any
 import pytest
 
 from kvorum.common.pb import etcdserverpb as pb
-from tests.harness.binaries import Binaries
-from tests.harness.cluster import start_all
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.cluster import start_members
 from tests.harness.member import MemberFactory
 from tests.harness.rpc import (
-    BY_PATH,
     DELETE_RANGE,
     HASH_KV,
     LEASE_TTL,
+    METHODS_BY_PATH,
     PUT,
     RANGE,
     TXN,
     WATCH_PATH,
-    Client,
-    Reply,
+    GrpcClient,
+    RpcResult,
 )
 from tests.interop.differential import watches
-from tests.interop.differential.generator import Generator
-from tests.interop.differential.runner import Mismatch, Runner
-from tests.interop.differential.steps import Step
-from tests.interop.differential.target import Target
+from tests.interop.differential.generator import RequestGenerator
+from tests.interop.differential.runner import DifferentialRunner, ResponseMismatchError
+from tests.interop.differential.steps import RequestStep
+from tests.interop.differential.target import ServerDriver
 
 pytestmark = pytest.mark.interpreted_only
 
-STEPS = 1500
-FLAGS = ["--log-level=warn", "--unsafe-no-fsync"]
+STEP_COUNT = 1500
+SERVER_FLAGS = ["--log-level=warn", "--unsafe-no-fsync"]
 
-Change = Callable[[Any, Any], bool]
+Mutation = Callable[[Any, Any], bool]
 
 
-class Liar:
-    """Passes requests on, and changes the answer to the first that ``change`` agrees to."""
+class ResponseMutator:
+    """Passes requests on, and changes the answer to the first that ``mutate`` agrees to."""
 
-    def __init__(self, path: str, change: Change) -> None:
+    def __init__(self, path: str, mutate: Mutation) -> None:
         self.path = path
-        self.change = change
-        self.lied = False
+        self.mutate = mutate
+        self.mutated = False
 
-    def __call__(self, client: Client, step: Step) -> Reply:
-        reply = client.raw(step.path, step.request)
-        if self.lied or step.path != self.path or not reply.ok:
+    def __call__(self, client: GrpcClient, step: RequestStep) -> RpcResult:
+        reply = client.call_raw(step.path, step.request)
+        if self.mutated or step.path != self.path or not reply.ok:
             return reply
-        response = BY_PATH[step.path].response.FromString(reply.body)
-        self.lied = self.change(step.parsed(), response)
-        return Reply(response.SerializeToString()) if self.lied else reply
+        response = METHODS_BY_PATH[step.path].response.FromString(reply.body)
+        self.mutated = self.mutate(step.parse_request(), response)
+        return RpcResult(response.SerializeToString()) if self.mutated else reply
 
 
-def drop_a_pair(request: Any, response: Any) -> bool:
+def drop_range_kv(request: Any, response: Any) -> bool:
     if len(response.kvs) < 3 or response.more:
         return False
     del response.kvs[1]
     return True
 
 
-def miscount(request: Any, response: Any) -> bool:
+def increment_range_count(request: Any, response: Any) -> bool:
     response.count += 1
     return response.count > 1
 
 
-def forget_more(request: Any, response: Any) -> bool:
+def clear_more_flag(request: Any, response: Any) -> bool:
     changed, response.more = response.more, False
     return changed
 
 
-def old_version(request: Any, response: Any) -> bool:
+def increment_kv_version(request: Any, response: Any) -> bool:
     if not response.kvs:
         return False
     response.kvs[0].version += 1
     return True
 
 
-def swap_pairs(request: Any, response: Any) -> bool:
+def swap_first_two_kvs(request: Any, response: Any) -> bool:
     """In the default order, two pairs change places."""
     if len(response.kvs) < 2 or request.sort_target != pb.RangeRequest.KEY:
         return False
-    pairs = [type(kv).FromString(kv.SerializeToString()) for kv in response.kvs]
+    kvs = [type(kv).FromString(kv.SerializeToString()) for kv in response.kvs]
     response.ClearField("kvs")
-    response.kvs.extend([pairs[1], pairs[0], *pairs[2:]])
+    response.kvs.extend([kvs[1], kvs[0], *kvs[2:]])
     return True
 
 
-def revision_one_off(request: Any, response: Any) -> bool:
+def increment_header_revision(request: Any, response: Any) -> bool:
     response.header.revision += 1
     return True
 
 
-def forget_previous(request: Any, response: Any) -> bool:
-    had = response.HasField("prev_kv")
+def clear_prev_kv(request: Any, response: Any) -> bool:
+    had_prev_kv = response.HasField("prev_kv")
     response.ClearField("prev_kv")
-    return had
+    return had_prev_kv
 
 
-def delete_one_less(request: Any, response: Any) -> bool:
+def decrement_deleted_count(request: Any, response: Any) -> bool:
     response.deleted -= 1
     return response.deleted >= 0
 
 
-def other_branch(request: Any, response: Any) -> bool:
-    same_length = len(request.success) == len(request.failure) == 0
+def flip_txn_succeeded(request: Any, response: Any) -> bool:
+    is_empty = len(request.success) == len(request.failure) == 0
     response.succeeded = not response.succeeded
-    return same_length
+    return is_empty
 
 
-def drop_an_answer(request: Any, response: Any) -> bool:
+def drop_txn_range_kv(request: Any, response: Any) -> bool:
     for op in response.responses:
         if op.HasField("response_range") and op.response_range.kvs:
             del op.response_range.kvs[0]
@@ -118,130 +118,150 @@ def drop_an_answer(request: Any, response: Any) -> bool:
     return False
 
 
-def drop_a_lease_key(request: Any, response: Any) -> bool:
+def drop_lease_key(request: Any, response: Any) -> bool:
     if not response.keys:
         return False
     del response.keys[0]
     return True
 
 
-def another_hash(request: Any, response: Any) -> bool:
+def flip_hash_bit(request: Any, response: Any) -> bool:
     response.hash ^= 1
     return True
 
 
-LIES = [
-    (RANGE.path, drop_a_pair),
-    (RANGE.path, miscount),
-    (RANGE.path, forget_more),
-    (RANGE.path, old_version),
-    (RANGE.path, swap_pairs),
-    (PUT.path, revision_one_off),
-    (PUT.path, forget_previous),
-    (DELETE_RANGE.path, delete_one_less),
-    (TXN.path, other_branch),
-    (TXN.path, drop_an_answer),
-    (LEASE_TTL.path, drop_a_lease_key),
-    (HASH_KV.path, another_hash),
+RESPONSE_MUTATIONS = [
+    (RANGE.path, drop_range_kv),
+    (RANGE.path, increment_range_count),
+    (RANGE.path, clear_more_flag),
+    (RANGE.path, increment_kv_version),
+    (RANGE.path, swap_first_two_kvs),
+    (PUT.path, increment_header_revision),
+    (PUT.path, clear_prev_kv),
+    (DELETE_RANGE.path, decrement_deleted_count),
+    (TXN.path, flip_txn_succeeded),
+    (TXN.path, drop_txn_range_kv),
+    (LEASE_TTL.path, drop_lease_key),
+    (HASH_KV.path, flip_hash_bit),
 ]
 
 
 @pytest.fixture(scope="module")
-def spare(module_members: MemberFactory, reference: Binaries) -> Callable[[], Runner]:
+def runner_factory(
+    module_members: MemberFactory, etcd35: EtcdBinaries
+) -> Callable[[], DifferentialRunner]:
     """Makes runners over two fresh real etcds."""
 
-    def make(change: Callable[[Target], None] = lambda target: None, **options: Any) -> Runner:
-        members = [module_members(reference.etcd, flags=FLAGS) for _ in range(2)]
-        start_all(members)
-        tested = Target(members[1], **options)
-        change(tested)
-        return Runner(Target(members[0]), tested)
+    def make_runner(
+        configure: Callable[[ServerDriver], None] = lambda target: None, **options: Any
+    ) -> DifferentialRunner:
+        members = [module_members(etcd35.etcd, flags=SERVER_FLAGS) for _ in range(2)]
+        start_members(members)
+        tested = ServerDriver(members[1], **options)
+        configure(tested)
+        return DifferentialRunner(ServerDriver(members[0]), tested)
 
-    return make
+    return make_runner
 
 
-def ended(runner: Runner) -> None:
+def shut_down_runner(runner: DifferentialRunner) -> None:
     for target in (runner.old, runner.new):
         target.member.kill()
     runner.close()
 
 
-@pytest.mark.parametrize(("path", "change"), LIES, ids=lambda value: getattr(value, "__name__", ""))
-def test_a_false_answer_is_found(spare: Callable[..., Runner], path: str, change: Change) -> None:
-    liar = Liar(path, change)
-    runner = spare(calls=liar)
+@pytest.mark.parametrize(
+    ("path", "mutate"), RESPONSE_MUTATIONS, ids=lambda value: getattr(value, "__name__", "")
+)
+def test_mutated_response_is_detected(
+    runner_factory: Callable[..., DifferentialRunner], path: str, mutate: Mutation
+) -> None:
+    mutator = ResponseMutator(path, mutate)
+    runner = runner_factory(calls=mutator)
     try:
-        with pytest.raises(Mismatch) as found:
-            runner.generate(Generator(7), STEPS)
-        assert liar.lied
-        assert found.value.step is not None
-        assert found.value.step.path == path
+        with pytest.raises(ResponseMismatchError) as raised:
+            runner.run_generated_steps(RequestGenerator(7), STEP_COUNT)
+        assert mutator.mutated
+        assert raised.value.step is not None
+        assert raised.value.step.path == path
     finally:
-        ended(runner)
+        shut_down_runner(runner)
 
 
-class EventFault:
+class WatchEventMutator:
     """Sits in front of one target's watch streams and spoils one response with events."""
 
-    def __init__(self, spoil: Callable[[Any], list[Any]]) -> None:
-        self.spoil = spoil
-        self.spoiled = False
+    def __init__(self, mutate: Callable[[Any], list[Any]]) -> None:
+        self.mutate = mutate
+        self.mutated = False
 
-    def install(self, target: Target) -> None:
-        make = target.new_session
+    def install(self, target: ServerDriver) -> None:
+        original = target.open_watch_session
 
-        def new_session() -> Any:
-            session = make()
+        def open_patched_session() -> Any:
+            session = original()
             dispatch = session._dispatch
-            session._dispatch = lambda response: self._pass(dispatch, response)
+            session._dispatch = lambda response: self._mutate_and_dispatch(dispatch, response)
             return session
 
-        target.new_session = new_session  # type: ignore[method-assign]
+        target.open_watch_session = open_patched_session  # type: ignore[method-assign]
 
-    def _pass(self, dispatch: Callable[[Any], None], response: Any) -> None:
-        if self.spoiled or not response.events:
+    def _mutate_and_dispatch(self, dispatch: Callable[[Any], None], response: Any) -> None:
+        if self.mutated or not response.events:
             dispatch(response)
             return
-        self.spoiled = True
-        for changed in self.spoil(response):
+        self.mutated = True
+        for changed in self.mutate(response):
             dispatch(changed)
 
 
-def lose_an_event(response: Any) -> list[Any]:
+def drop_first_event(response: Any) -> list[Any]:
     del response.events[0]
     return [response]
 
 
-def double_an_event(response: Any) -> list[Any]:
+def duplicate_watch_response(response: Any) -> list[Any]:
     return [response, response]
 
 
-def change_an_event(response: Any) -> list[Any]:
+def increment_event_version(response: Any) -> list[Any]:
     response.events[0].kv.version += 1
     return [response]
 
 
-def cancel_the_watch(response: Any) -> list[Any]:
+def replace_events_with_cancellation(response: Any) -> list[Any]:
     response.ClearField("events")
     response.canceled = True
     return [response]
 
 
 @pytest.mark.parametrize(
-    "spoil", [lose_an_event, double_an_event, change_an_event, cancel_the_watch]
+    "mutate",
+    [
+        drop_first_event,
+        duplicate_watch_response,
+        increment_event_version,
+        replace_events_with_cancellation,
+    ],
 )
-def test_a_false_watch_is_found(
-    spare: Callable[..., Runner], spoil: Callable[[Any], list[Any]], monkeypatch: Any
+def test_mutated_watch_event_is_detected(
+    runner_factory: Callable[..., DifferentialRunner],
+    mutate: Callable[[Any], list[Any]],
+    monkeypatch: Any,
 ) -> None:
     monkeypatch.setattr(watches, "WAIT_SECONDS", 1.5)  # a lost event is waited for
     # Watches are compared at checkpoints.
     monkeypatch.setattr("tests.interop.differential.runner.CHECKPOINT_CHUNKS", 2)
-    fault = EventFault(spoil)
-    runner = spare(fault.install)
+    mutator = WatchEventMutator(mutate)
+    runner = runner_factory(mutator.install)
     try:
-        with pytest.raises(Mismatch) as found:
-            runner.generate(Generator(7), STEPS)
-        assert fault.spoiled
-        assert found.value.step is None or found.value.step.path in (WATCH_PATH, "", *BY_PATH)
+        with pytest.raises(ResponseMismatchError) as raised:
+            runner.run_generated_steps(RequestGenerator(7), STEP_COUNT)
+        assert mutator.mutated
+        assert raised.value.step is None or raised.value.step.path in (
+            WATCH_PATH,
+            "",
+            *METHODS_BY_PATH,
+        )
     finally:
-        ended(runner)
+        shut_down_runner(runner)

@@ -13,17 +13,17 @@ from typing import Any
 
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import mvccpb
-from tests.harness.rpc import WATCH_PATH, Client, Reply
+from tests.harness.rpc import WATCH_PATH, GrpcClient, RpcResult
 
 WAIT_SECONDS = 15.0
 
 
-class WatchFault(AssertionError):
+class WatchViolationError(AssertionError):
     """A watch broke a promise that every etcd keeps."""
 
 
 @dataclass(slots=True)
-class Change:
+class HistoryEvent:
     """One event of the full history, as far as other watches' expectations need it."""
 
     revision: int
@@ -32,7 +32,7 @@ class Change:
 
 
 @dataclass(slots=True)
-class WatchRecord:
+class WatchState:
     """One watch: what was asked, and all that came."""
 
     request: Any
@@ -45,114 +45,122 @@ class WatchRecord:
     expected: int = 0
     scanned: int = 0
     fragment_open: bool = False
-    promised: int = 0  # progress told: nothing up to here is still to come
-    forgotten: bool = False  # closed together with its stream
+    progress_revision: int = 0  # progress told: nothing up to here is still to come
+    stream_closed: bool = False  # closed together with its stream
 
     @property
-    def start(self) -> int:
+    def start_revision(self) -> int:
         return self.request.start_revision or self.created.header.revision + 1
 
     @property
-    def refused(self) -> bool:
+    def is_rejected(self) -> bool:
         return bool(self.created.canceled)
 
     @property
-    def behind(self) -> bool:
+    def starts_before_compaction(self) -> bool:
         """Asked for history that was gone already: the server must cancel it."""
         return 0 < self.request.start_revision < self.compacted_at
 
     @property
-    def at_compaction(self) -> bool:
+    def starts_at_compaction(self) -> bool:
         return self.request.start_revision == self.compacted_at
 
-    def wants(self, change: Change) -> bool:
+    def expects_event(self, event: HistoryEvent) -> bool:
         filters = self.request.filters
-        banned = pb.WatchCreateRequest.NODELETE if change.deleted else pb.WatchCreateRequest.NOPUT
+        excluding_filter = (
+            pb.WatchCreateRequest.NODELETE if event.deleted else pb.WatchCreateRequest.NOPUT
+        )
         return (
-            change.revision >= self.start
-            and banned not in filters
-            and not self.ignores(change.revision, change.deleted)
-            and in_range(change.key, self.request.key or b"\0", self.request.range_end)
+            event.revision >= self.start_revision
+            and excluding_filter not in filters
+            and not self.is_ignored_tombstone(event.revision, event.deleted)
+            and is_key_in_range(event.key, self.request.key or b"\0", self.request.range_end)
         )
 
-    def ignores(self, revision: int, deleted: bool) -> bool:
+    def is_ignored_tombstone(self, revision: int, deleted: bool) -> bool:
         """See "tombstone at the compact revision" in ``differences.py``."""
-        return deleted and self.at_compaction and revision == self.compacted_at
+        return deleted and self.starts_at_compaction and revision == self.compacted_at
 
-    def take(self, response: Any) -> None:
+    def record_response(self, response: Any) -> None:
         if response.compact_revision or response.canceled:
             self.closed = (response.compact_revision, response.cancel_reason)
             return
         for event in response.events:
-            self._take_event(event)
-        self._check_batch(response)
+            self._record_event(event)
+        self._check_response_revisions(response)
 
-    def _take_event(self, event: Any) -> None:
+    def _record_event(self, event: Any) -> None:
         revision = event.kv.mod_revision
-        if self.ignores(revision, event.type == mvccpb.Event.DELETE):
+        if self.is_ignored_tombstone(revision, event.type == mvccpb.Event.DELETE):
             return
         if revision < self.last_revision:
-            raise WatchFault(f"event of revision {revision} after {self.last_revision}: {event}")
-        if revision <= self.promised:
-            raise WatchFault(f"event of {revision} after progress of {self.promised}: {event}")
+            raise WatchViolationError(
+                f"event of revision {revision} after {self.last_revision}: {event}"
+            )
+        if revision <= self.progress_revision:
+            raise WatchViolationError(
+                f"event of {revision} after progress of {self.progress_revision}: {event}"
+            )
         self.events.append(event.SerializeToString(deterministic=True))
         self.received += 1
 
-    def _check_batch(self, response: Any) -> None:
+    def _check_response_revisions(self, response: Any) -> None:
         """One revision is never split over two responses, unless they are fragments."""
         if not response.events:
             return
         first = response.events[0].kv.mod_revision
         last = response.events[-1].kv.mod_revision
         if first == self.last_revision and not self.fragment_open:
-            raise WatchFault(f"revision {first} came in two responses")
+            raise WatchViolationError(f"revision {first} came in two responses")
         if last > response.header.revision:
-            raise WatchFault(f"event of {last} under header revision {response.header.revision}")
+            raise WatchViolationError(
+                f"event of {last} under header revision {response.header.revision}"
+            )
         self.last_revision = max(self.last_revision, last)
         self.fragment_open = response.fragment
 
-    def recount(self, history: list[Change]) -> None:
+    def update_expected_count(self, history: list[HistoryEvent]) -> None:
         """Bring ``expected`` up to the end of ``history``."""
-        if self.behind or self.refused or self.closed is not None:
+        if self.starts_before_compaction or self.is_rejected or self.closed is not None:
             return
         for position in range(self.scanned, len(history)):
-            self.expected += self.wants(history[position])
+            self.expected += self.expects_event(history[position])
         self.scanned = len(history)
 
-    def settled_for_good(self) -> bool:
-        return self.refused or self.forgotten or self.closed is not None
+    def is_terminated(self) -> bool:
+        return self.is_rejected or self.stream_closed or self.closed is not None
 
-    def settled(self) -> bool:
-        if self.settled_for_good():
+    def is_caught_up(self) -> bool:
+        if self.is_terminated():
             return True
-        return not self.behind and self.received >= self.expected
+        return not self.starts_before_compaction and self.received >= self.expected
 
 
-def in_range(key: bytes, first: bytes, end: bytes) -> bool:
+def is_key_in_range(key: bytes, start: bytes, end: bytes) -> bool:
     if not end:
-        return key == first
-    return key >= first if end == b"\0" else first <= key < end
+        return key == start
+    return key >= start if end == b"\0" else start <= key < end
 
 
 class WatchSession:
     """One watch stream and its watches, in the order of their creation."""
 
-    def __init__(self, client: Client, *, trust_progress: bool = False) -> None:
+    def __init__(self, client: GrpcClient, *, trust_progress: bool = False) -> None:
         self.changed = threading.Condition()
         self._trust_progress = trust_progress
-        self.records: list[WatchRecord] = []
-        self.by_id: dict[int, WatchRecord] = {}
-        self.answers: list[Any] = []  # created and cancel replies, in order
+        self.records: list[WatchState] = []
+        self.by_id: dict[int, WatchState] = {}
+        self.replies: list[Any] = []  # created and cancel replies, in order
         self.progress: list[tuple[int, int]] = []
-        self.ended: Reply | None = None
+        self.end_status: RpcResult | None = None
         self.fault: str = ""
-        self._asked: tuple[Any, int] | None = None
-        self._stream = client.stream(WATCH_PATH)
+        self._pending_create: tuple[Any, int] | None = None
+        self._stream = client.open_stream(WATCH_PATH)
         self._stream.start(self._on_message, self._on_end)
 
-    def _on_end(self, status: Reply) -> None:
+    def _on_end(self, status: RpcResult) -> None:
         with self.changed:
-            self.ended = status
+            self.end_status = status
             self.changed.notify_all()
 
     def _on_message(self, message: bytes) -> None:
@@ -160,8 +168,8 @@ class WatchSession:
         with self.changed:
             try:
                 self._dispatch(response)
-            except WatchFault as fault:
-                self.fault = self.fault or str(fault)
+            except WatchViolationError as error:
+                self.fault = self.fault or str(error)
             self.changed.notify_all()
 
     def _dispatch(self, response: Any) -> None:
@@ -170,128 +178,134 @@ class WatchSession:
         elif not response.events and not response.canceled and not response.compact_revision:
             self._on_progress(response)
         elif response.watch_id not in self.by_id:
-            raise WatchFault(f"a response for no known watch: {response}")
+            raise WatchViolationError(f"a response for no known watch: {response}")
         else:
             record = self.by_id[response.watch_id]
             by_compaction = response.compact_revision != 0
             if response.canceled and not by_compaction:
-                self.answers.append(response)
+                self.replies.append(response)
             if record.closed is None:
-                record.take(response)
+                record.record_response(response)
 
     def _on_progress(self, response: Any) -> None:
         self.progress.append((response.watch_id, response.header.revision))
         if self._trust_progress and response.watch_id == -1:
             for record in self.by_id.values():
-                record.promised = response.header.revision
+                record.progress_revision = response.header.revision
 
     def _on_created(self, response: Any) -> None:
-        if self._asked is None:
-            raise WatchFault(f"a created reply that nobody asked for: {response}")
-        request, compacted_at = self._asked
-        self._asked = None
-        record = WatchRecord(request, response, compacted_at)
+        if self._pending_create is None:
+            raise WatchViolationError(f"a created reply that nobody asked for: {response}")
+        request, compacted_at = self._pending_create
+        self._pending_create = None
+        record = WatchState(request, response, compacted_at)
         self.records.append(record)
-        self.answers.append(response)
+        self.replies.append(response)
         if not response.canceled:
             self.by_id[response.watch_id] = record
 
-    def create(self, request: Any, compacted_at: int) -> Reply:
+    def create_watch(self, request: Any, compacted_at: int) -> RpcResult:
         """Create one watch; the created reply, or the status the stream ended with."""
         with self.changed:
-            before = len(self.answers)
-            self._asked = (request.create_request, compacted_at)
+            before = len(self.replies)
+            self._pending_create = (request.create_request, compacted_at)
             self._stream.send(request.SerializeToString())
-            return self._next_answer(before, "created reply")
+            return self._wait_for_reply(before, "created reply")
 
-    def cancel(self, request: Any) -> Reply:
+    def cancel_watch(self, request: Any) -> RpcResult:
         with self.changed:
-            before = len(self.answers)
-            known = request.cancel_request.watch_id in self.by_id
+            before = len(self.replies)
+            exists = request.cancel_request.watch_id in self.by_id
             self._stream.send(request.SerializeToString())
-            if not known:
-                return Reply(b"")
-            answer = self._next_answer(before, "cancel reply")
+            if not exists:
+                return RpcResult(b"")
+            reply = self._wait_for_reply(before, "cancel reply")
             self.by_id.pop(request.cancel_request.watch_id)
-            return answer
+            return reply
 
-    def _next_answer(self, before: int, what: str) -> Reply:
-        self.wait(lambda: len(self.answers) > before or self.ended is not None, what)
-        if len(self.answers) > before:
-            return Reply(self.answers[before].SerializeToString())
-        assert self.ended is not None
-        return self.ended
+    def _wait_for_reply(self, before: int, description: str) -> RpcResult:
+        self.wait_until(
+            lambda: len(self.replies) > before or self.end_status is not None, description
+        )
+        if len(self.replies) > before:
+            return RpcResult(self.replies[before].SerializeToString())
+        assert self.end_status is not None
+        return self.end_status
 
-    def send_raw(self, request: bytes) -> Reply:
+    def send_raw(self, request: bytes) -> RpcResult:
         """Send bytes that must end the stream, and wait for that."""
         with self.changed:
             self._stream.send(request)
-            self.wait(lambda: self.ended is not None, "end of the stream")
-            self._forget()
-            assert self.ended is not None
-            return self.ended
+            self.wait_until(lambda: self.end_status is not None, "end of the stream")
+            self._mark_watches_closed()
+            assert self.end_status is not None
+            return self.end_status
 
     def send(self, request: Any) -> None:
         self._stream.send(request.SerializeToString())
 
-    def wait(self, condition: Any, what: str) -> None:
+    def wait_until(self, condition: Any, description: str) -> None:
         """Wait under ``changed``, bounded."""
         if not self.changed.wait_for(lambda: bool(self.fault) or condition(), WAIT_SECONDS):
-            raise WatchFault(f"no {what} within {WAIT_SECONDS:g} s")
+            raise WatchViolationError(f"no {description} within {WAIT_SECONDS:g} s")
         if self.fault:
-            raise WatchFault(self.fault)
+            raise WatchViolationError(self.fault)
 
-    def settle(self, history: list[Change], only: int | None = None) -> None:
-        """Wait until each watch (or the one with id ``only``) has all that is due to it."""
+    def wait_for_expected_events(
+        self, history: list[HistoryEvent], watch_id: int | None = None
+    ) -> None:
+        """Wait until each watch (or the one with id ``watch_id``) has all that is due to it."""
         with self.changed:
-            chosen = self.records if only is None else [self.by_id[only]]
-            open_ones = [record for record in chosen if not record.settled_for_good()]
-            for record in open_ones:
-                record.recount(history)
-            self.wait(lambda: all(record.settled() for record in open_ones), "due watch events")
-            for record in open_ones:
-                self._check_surplus(record)
+            selected = self.records if watch_id is None else [self.by_id[watch_id]]
+            active = [record for record in selected if not record.is_terminated()]
+            for record in active:
+                record.update_expected_count(history)
+            self.wait_until(
+                lambda: all(record.is_caught_up() for record in active), "due watch events"
+            )
+            for record in active:
+                self._check_no_extra_events(record)
 
-    def _check_surplus(self, record: WatchRecord) -> None:
+    def _check_no_extra_events(self, record: WatchState) -> None:
         if record.closed is None and record.received > record.expected:
-            raise WatchFault(
+            raise WatchViolationError(
                 f"{record.received} events instead of {record.expected} for {record.request}"
             )
 
     def close(self) -> None:
         self._stream.close()
         with self.changed:
-            self._forget()
+            self._mark_watches_closed()
 
-    def _forget(self) -> None:
+    def _mark_watches_closed(self) -> None:
         for record in self.records:
-            record.forgotten = True
+            record.stream_closed = True
         self.by_id.clear()
 
 
-class HistorySession(WatchSession):
+class FullHistoryWatchSession(WatchSession):
     """The watch over everything, which carries on where an earlier one's ``history`` ends."""
 
-    def __init__(self, client: Client, history: list[Change]) -> None:
+    def __init__(self, client: GrpcClient, history: list[HistoryEvent]) -> None:
         self.history = history
         start = history[-1].revision + 1 if history else 1
         super().__init__(client)
         create = pb.WatchCreateRequest(
             key=b"\0", range_end=b"\0", start_revision=start, prev_kv=True
         )
-        self.create(pb.WatchRequest(create_request=create), 0)
+        self.create_watch(pb.WatchRequest(create_request=create), 0)
 
     def _dispatch(self, response: Any) -> None:
         super()._dispatch(response)
         self.history.extend(
-            Change(event.kv.mod_revision, event.kv.key, event.type == mvccpb.Event.DELETE)
+            HistoryEvent(event.kv.mod_revision, event.kv.key, event.type == mvccpb.Event.DELETE)
             for event in response.events
         )
 
-    def wait_revision(self, revision: int) -> None:
-        def reached() -> bool:
+    def wait_for_revision(self, revision: int) -> None:
+        def has_revision() -> bool:
             return bool(self.history) and self.history[-1].revision >= revision
 
         with self.changed:
             if revision > 1:
-                self.wait(reached, f"event of revision {revision}")
+                self.wait_until(has_revision, f"event of revision {revision}")

@@ -10,43 +10,47 @@ import pytest
 
 from bench import __main__ as command
 from bench import report
-from bench.connection import Failure
+from bench.connection import StreamFailure
 from bench.measure import METRICS
-from bench.members import Program
-from bench.runner import Outcome, Runner
+from bench.members import ServerProgram
+from bench.runner import WorkloadResult, WorkloadRunner
 from bench.wire import LoadError
-from bench.workloads import Settings, refusals, standard
+from bench.workloads import BenchmarkSettings, count_overload_rejections, list_standard_workloads
 
-BRIEF = Settings(rounds=2, seconds=0.15, warm_up=0.02)
+SHORT_RUN_SETTINGS = BenchmarkSettings(rounds=2, seconds=0.15, warm_up=0.02)
 
 
-def quietly(text: str) -> None:
+def ignore_progress(text: str) -> None:
     """For the progress lines."""
 
 
-def test_lost_data_is_told_and_fails_only_kvorum() -> None:
-    outcome = Outcome("large-crash", "", {"etcd": [{"lost": 2.0}], "kvorum": [{"lost": 0.0}]})
-    assert report.notes(outcome, ["etcd", "kvorum"]) == [
+def test_data_loss_is_reported_and_fails_only_kvorum() -> None:
+    outcome = WorkloadResult(
+        "large-crash", "", {"etcd": [{"lost": 2.0}], "kvorum": [{"lost": 0.0}]}
+    )
+    assert report.collect_warnings(outcome, ["etcd", "kvorum"]) == [
         "etcd LOST up to 2 puts that it had answered with OK"
     ]
-    assert not command.lost_data(outcome)
+    assert not command.has_kvorum_lost_data(outcome)
     outcome.samples["kvorum"].append({"lost": 1.0})
-    assert command.lost_data(outcome)
+    assert command.has_kvorum_lost_data(outcome)
 
 
-def test_refusals_are_counted_and_other_failures_are_not_accepted() -> None:
-    refusal = Failure(1, 8, "etcdserver: too many requests")
-    assert refusals([refusal, refusal]) == 2
+def test_rejections_are_counted_and_other_failures_raise() -> None:
+    rejection = StreamFailure(1, 8, "etcdserver: too many requests")
+    assert count_overload_rejections([rejection, rejection]) == 2
     with pytest.raises(LoadError, match="1 replies were errors, the first: code 14"):
-        refusals([refusal, Failure(3, 14, "gone")])
+        count_overload_rejections([rejection, StreamFailure(3, 14, "gone")])
 
 
 @pytest.mark.parametrize("name", ["mixed-80-20", "put-rate-50", "get-token"])
-@pytest.mark.usefixtures("until_answered")
-def test_one_etcd_against_another(etcd_program: Program, tmp_path: Path, name: str) -> None:
-    other = Program("other", etcd_program.command)
-    runner = Runner([etcd_program, other], tmp_path, BRIEF, quietly)
-    (workload,) = command.chosen([name], standard())
+@pytest.mark.usefixtures("extended_phases")
+def test_runner_collects_samples_from_two_servers(
+    etcd_program: ServerProgram, tmp_path: Path, name: str
+) -> None:
+    other = ServerProgram("other", etcd_program.command)
+    runner = WorkloadRunner([etcd_program, other], tmp_path, SHORT_RUN_SETTINGS, ignore_progress)
+    (workload,) = command.filter_workloads([name], list_standard_workloads())
     outcome = runner.run(workload)
     assert outcome.errors == {}
     for label in ("etcd", "other"):
@@ -59,8 +63,8 @@ def test_one_etcd_against_another(etcd_program: Program, tmp_path: Path, name: s
     assert not any(tmp_path.glob("*/*")), "data directories are deleted"
 
 
-@pytest.mark.usefixtures("until_answered")
-def test_the_whole_command_writes_a_report(etcd_program: Program, tmp_path: Path) -> None:
+@pytest.mark.usefixtures("extended_phases")
+def test_command_writes_json_report(etcd_program: ServerProgram, tmp_path: Path) -> None:
     path = tmp_path / "report.json"
     binary = etcd_program.command[0]
     arguments = ["--only", "get-linearizable", "--quick", "--json", str(path)]

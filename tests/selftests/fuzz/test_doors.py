@@ -10,35 +10,41 @@ from pathlib import Path
 
 import pytest
 
-from fuzz.doors import DOORS
-from fuzz.hunt import Finding, Hunt
-from fuzz.world import Means, Worlds
-from kvorum.testing.processes import Template
-from tests.harness.etcd37 import etcd37, is_built
+from fuzz.doors import TARGETS
+from fuzz.hunt import Finding, FuzzRunner
+from fuzz.world import FixtureConfig, FixtureManager
+from kvorum.testing.processes import ForkServerClient
+from tests.harness.etcd37 import ensure_etcd37, is_etcd37_built
 
 pytestmark = pytest.mark.etcd  # a real etcd is asked the same
 SEED = 20
-COUNT = 150
-FEWER = {"frames": 25, "websocket": 40, "files": 10, "crowd": 8, "terminal": 15}
-FEWER |= dict.fromkeys(("floods", "proxy", "peer-floods"), 4)
+DEFAULT_CASE_COUNT = 150
+REDUCED_CASE_COUNTS = {"frames": 25, "websocket": 40, "files": 10, "crowd": 8, "terminal": 15}
+REDUCED_CASE_COUNTS |= dict.fromkeys(("floods", "proxy", "peer-floods"), 4)
 """Where a request can be a flood, or needs a program of its own."""
 
 
 @pytest.fixture(scope="module")
-def means() -> Iterator[Means]:
+def fuzz_context() -> Iterator[FixtureConfig]:
     """Without an etcd 3.7 nothing is compared, and all else holds."""
-    template = Template()
-    yield Means(template, etcd37()[0] if is_built() else None, patience=float("inf"))
+    template = ForkServerClient()
+    yield FixtureConfig(
+        template, ensure_etcd37()[0] if is_etcd37_built() else None, max_latency=float("inf")
+    )
     template.close()
 
 
-@pytest.mark.parametrize("name", DOORS)
-def test_nothing_is_found(means: Means, tmp_path: Path, name: str) -> None:
-    found: list[Finding] = []
-    door = DOORS[name]
-    worlds = Worlds(door.world, tmp_path, means)
+@pytest.mark.parametrize("name", TARGETS)
+def test_fuzz_target_has_no_findings(
+    fuzz_context: FixtureConfig, tmp_path: Path, name: str
+) -> None:
+    findings: list[Finding] = []
+    target = TARGETS[name]
+    fixtures = FixtureManager(target.create_fixture, tmp_path, fuzz_context)
     try:
-        Hunt(door, SEED, worlds, found.append, shrinking=5).go(FEWER.get(name, COUNT))
+        FuzzRunner(target, SEED, fixtures, findings.append, shrink_timeout=5).run(
+            REDUCED_CASE_COUNTS.get(name, DEFAULT_CASE_COUNT)
+        )
     finally:
-        worlds.close()
-    assert not found, "\n\n".join(map(str, found))
+        fixtures.close()
+    assert not findings, "\n\n".join(map(str, findings))

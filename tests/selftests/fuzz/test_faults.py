@@ -8,30 +8,30 @@ from pathlib import Path
 
 import pytest
 
-from fuzz.bugs import REPOSITORY, search
-from fuzz.faults import FAULTS
-from fuzz.world import Means
-from kvorum.testing.processes import Template
+from fuzz.bugs import REPO_ROOT, detect_mutation
+from fuzz.faults import MUTATIONS
+from fuzz.world import FixtureConfig
+from kvorum.testing.processes import ForkServerClient
 
 pytestmark = pytest.mark.interpreted_only
 
-PLANT_ALL = "from fuzz.faults import FAULTS\nfor fault in FAULTS.values(): fault.plant()"
+INJECT_ALL_SCRIPT = "from fuzz.faults import FAULTS\nfor fault in FAULTS.values(): fault.plant()"
 
 
-def test_all_parts_that_faults_change_are_there() -> None:
-    command = [sys.executable, "-c", PLANT_ALL]
-    done = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+def test_all_mutations_can_be_applied() -> None:
+    command = [sys.executable, "-c", INJECT_ALL_SCRIPT]
+    result = subprocess.run(command, cwd=REPO_ROOT, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
 
 
-def test_a_planted_fault_is_found(tmp_path: Path) -> None:
-    means = Means(Template(), None, patience=float("inf"))
+def test_fuzzer_detects_injected_bug(tmp_path: Path) -> None:
+    context = FixtureConfig(ForkServerClient(), None, max_latency=float("inf"))
     try:
-        fault = FAULTS["applying-fails"]
-        finding, _ = search(fault, 1, means, tmp_path, seconds=float("inf"))
+        mutation = MUTATIONS["applying-fails"]
+        finding, _ = detect_mutation(mutation, 1, context, tmp_path, seconds=float("inf"))
     finally:
-        means.template.close()
+        context.forkserver.close()
     assert finding is not None
-    assert finding.wrong.kind == "the member ends"
+    assert finding.violation.kind == "the member ends"
     assert len(finding.cases) == 1, "the failure was noticed only at a later request"
-    assert "an inverted range" in finding.wrong.text
+    assert "an inverted range" in finding.violation.details

@@ -11,5 +11,5 @@ from fuzz.parsers import PARSERS
 
 @pytest.mark.parametrize("name", PARSERS)
 @given(data=st.binary(max_size=2_000))
-def test_any_bytes_are_read_or_refused(name: str, data: bytes) -> None:
-    PARSERS[name].try_on(data)
+def test_parser_raises_only_declared_exceptions(name: str, data: bytes) -> None:
+    PARSERS[name].run_input(data)

@@ -6,20 +6,22 @@ import random
 
 import pytest
 
-from fuzz.chance import Chance
-from fuzz.doors import DOORS
-from fuzz.shrink import shrink
+from fuzz.chance import ChoiceSource
+from fuzz.doors import TARGETS
+from fuzz.shrink import shrink_choices
 
 
-@pytest.mark.parametrize("name", DOORS)
-def test_the_numbers_drawn_make_the_same_request_again(name: str) -> None:
-    door = DOORS[name]
+@pytest.mark.parametrize("name", TARGETS)
+def test_recorded_choices_reproduce_the_same_case(name: str) -> None:
+    target = TARGETS[name]
     for seed in range(50):
-        first = Chance(random.Random(seed))
-        case = door.make(first)
-        assert door.make(Chance(given=first.drawn)) == case
+        original = ChoiceSource(random.Random(seed))
+        case = target.generate_case(original)
+        assert target.generate_case(ChoiceSource(replay=original.drawn)) == case
 
 
-def test_what_is_needed_for_a_fault_is_left() -> None:
-    row = [random.Random(1).randrange(100) for _ in range(80)] + [77]
-    assert shrink(row, lambda simpler: max(simpler, default=0) >= 70, seconds=60) == [70]
+def test_shrink_keeps_only_what_triggers_the_failure() -> None:
+    choices = [random.Random(1).randrange(100) for _ in range(80)] + [77]
+    assert shrink_choices(
+        choices, lambda candidate: max(candidate, default=0) >= 70, timeout=60
+    ) == [70]

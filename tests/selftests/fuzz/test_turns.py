@@ -15,106 +15,112 @@ from typing import Final
 import pytest
 
 from bench.frames import PREFACE
-from fuzz.chance import Chance
-from fuzz.doors import DOORS
-from fuzz.doors.frames import Frames
-from fuzz.doors.gateway import posted
-from fuzz.doors.methods import COMPARED
-from fuzz.doors.talk import Talk
-from fuzz.doors.websocket import HANDSHAKE, Socket
-from kvorum.member.api.methods import METHODS, MethodKind
-from tests.harness.embedded import Client, serving, story
+from fuzz.chance import ChoiceSource
+from fuzz.doors import TARGETS
+from fuzz.doors.frames import Http2Case
+from fuzz.doors.gateway import generate_gateway_request
+from fuzz.doors.methods import COMPARED_RPCS
+from fuzz.doors.talk import Http1Case
+from fuzz.doors.websocket import HANDSHAKE, WebSocketCase
+from kvorum.member.api.methods import METHODS, StreamingKind
+from tests.harness.embedded import MemberClient, async_test, run_embedded_member
 from tests.harness.rpc import RANGE
-from tests.harness.turns import MOST_CALLS, Turns
+from tests.harness.turns import MAX_CALLS_PER_ITERATION, LoopIterationCounter
 
 pytestmark = pytest.mark.interpreted_only
 
 SEED: Final = 3
-COUNT: Final = {"json": 60, "websocket": 40, "frames": 40}
-MOST_TURNS: Final = 100
+CASE_COUNTS: Final = {"json": 60, "websocket": 40, "frames": 40}
+MAX_LATENCY_ITERATIONS: Final = 100
 """Between an honest request and its answer."""
 
-AFTER: Final = 30
+REQUESTS_AFTER_FLOOD: Final = 30
 """Honest answers after the last byte of a flood: what is left of it is done meanwhile."""
 
 
-class Flood:
+class FloodClient:
     """Sends it all, and reads what comes."""
 
-    def __init__(self, port: int, pieces: tuple[bytes, ...]) -> None:
+    def __init__(self, port: int, chunks: tuple[bytes, ...]) -> None:
         self.is_sent = False
-        self._task = asyncio.create_task(self._go(port, pieces))
+        self._task = asyncio.create_task(self._send_all(port, chunks))
 
-    async def _go(self, port: int, pieces: tuple[bytes, ...]) -> None:
+    async def _send_all(self, port: int, chunks: tuple[bytes, ...]) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
-        reading = asyncio.create_task(self._read(reader))
+        read_task = asyncio.create_task(self._discard_responses(reader))
         try:
-            for piece in pieces:
-                writer.write(piece)
+            for chunk in chunks:
+                writer.write(chunk)
                 await writer.drain()
             self.is_sent = True
-            await reading
+            await read_task
         except ConnectionError:
             self.is_sent = True
         finally:
-            reading.cancel()
+            read_task.cancel()
             writer.transport.abort()
 
-    async def _read(self, reader: asyncio.StreamReader) -> None:
+    async def _discard_responses(self, reader: asyncio.StreamReader) -> None:
         with suppress(ConnectionError):
             while await reader.read(1 << 16):
                 pass
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
         self._task.cancel()
         with suppress(asyncio.CancelledError):
             await self._task
 
 
-def pieces_of(case: object) -> tuple[bytes, ...]:
+def encode_case(case: object) -> tuple[bytes, ...]:
     match case:
-        case Frames():
+        case Http2Case():
             return PREFACE, *case.pieces
-        case Socket():
+        case WebSocketCase():
             return HANDSHAKE.format(case.path).encode(), *case.pieces
-        case Talk():
+        case Http1Case():
             return case.pieces
     raise TypeError(case)
 
 
-@pytest.mark.parametrize("name", COUNT)
-def test_nobody_holds_the_loop(tmp_path: Path, name: str) -> None:
-    worst: list[tuple[int, int, int]] = []
-    story(beside)(tmp_path, name, worst.append)
-    assert max(calls for calls, _, _ in worst) < MOST_CALLS, sorted(worst)[-3:]
-    assert max(turns for _, turns, _ in worst) < MOST_TURNS, sorted(worst)[-3:]
+@pytest.mark.parametrize("name", CASE_COUNTS)
+def test_flood_does_not_starve_other_clients(tmp_path: Path, name: str) -> None:
+    samples: list[tuple[int, int, int]] = []
+    async_test(measure_during_floods)(tmp_path, name, samples.append)
+    assert max(calls for calls, _, _ in samples) < MAX_CALLS_PER_ITERATION, sorted(samples)[-3:]
+    assert max(iterations for _, iterations, _ in samples) < MAX_LATENCY_ITERATIONS, sorted(
+        samples
+    )[-3:]
 
 
-async def ask_all(client: Client, port: int) -> None:
+async def warm_up(client: MemberClient, port: int) -> None:
     """Ask each method once, so that all modules are loaded. Importing them takes many calls."""
-    paths = [rpc.path for rpc in COMPARED if rpc.kind is MethodKind.UNARY]
-    asked = (client.unary(path, b"") for path in paths)
-    await asyncio.gather(*asked, return_exceptions=True)
-    flood = Flood(port, posted(Chance(), METHODS[RANGE.path]).pieces)
+    paths = [rpc.path for rpc in COMPARED_RPCS if rpc.kind is StreamingKind.UNARY]
+    calls = (client.unary(path, b"") for path in paths)
+    await asyncio.gather(*calls, return_exceptions=True)
+    flood = FloodClient(port, generate_gateway_request(ChoiceSource(), METHODS[RANGE.path]).pieces)
     await client.call(RANGE, key=b"honest")
-    await flood.end()
+    await flood.stop()
 
 
-async def beside(folder: Path, name: str, note: Callable[[tuple[int, int, int]], None]) -> None:
-    async with serving(folder) as (member, client):
+async def measure_during_floods(
+    directory: Path, name: str, on_sample: Callable[[tuple[int, int, int]], None]
+) -> None:
+    async with run_embedded_member(directory) as (member, client):
         port = member.config.listen_client_urls[0].port
-        await ask_all(client, port)
-        for number in range(COUNT[name]):
-            case = DOORS[name].make(Chance(random.Random(f"{SEED} {name} {number}")))
-            pieces = pieces_of(case)
-            turns, flood = Turns(), Flood(port, pieces)
-            longest = after = 0
-            while after < AFTER:
-                began = turns.number
+        await warm_up(client, port)
+        for number in range(CASE_COUNTS[name]):
+            case = TARGETS[name].generate_case(
+                ChoiceSource(random.Random(f"{SEED} {name} {number}"))
+            )
+            chunks = encode_case(case)
+            counter, flood = LoopIterationCounter(), FloodClient(port, chunks)
+            max_latency = requests_after = 0
+            while requests_after < REQUESTS_AFTER_FLOOD:
+                first_iteration = counter.iterations
                 # Serializable, so that it waits for no disk: the loop turns quickly meanwhile.
                 await client.call(RANGE, key=b"honest", serializable=True)
-                longest = max(longest, turns.number - began)
-                after += flood.is_sent
-            turns.stop()
-            await flood.end()
-            note((turns.busiest, longest, number))
+                max_latency = max(max_latency, counter.iterations - first_iteration)
+                requests_after += flood.is_sent
+            counter.stop()
+            await flood.stop()
+            on_sample((counter.max_calls, max_latency, number))

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvorum.testing.history import Delete, Event, KeyValue, Put, Request, Revoke, Txn
-from kvorum.testing.kvmodel import State, events_of, execute
+from kvorum.testing.kvmodel import KeyspaceState, apply_request, derive_watch_events
 from kvorum.testing.watch_guarantees import (
     Response,
     Watch,
@@ -21,9 +21,9 @@ from kvorum.testing.watch_guarantees import (
 KEYS = [b"a", b"b", b"c"]
 
 
-def random_writes(rng: random.Random, count: int) -> dict[int, tuple[Event, ...]]:
+def generate_writes(rng: random.Random, count: int) -> dict[int, tuple[Event, ...]]:
     """What happens to a small key space, with transactions and deletions."""
-    state, writes = State(), {}
+    state, writes = KeyspaceState(), {}
     for number in range(count):
         key, other = rng.sample(KEYS, 2)
         request: Request = rng.choice(
@@ -35,21 +35,21 @@ def random_writes(rng: random.Random, count: int) -> dict[int, tuple[Event, ...]
                 Revoke(7),
             ]
         )
-        _, after, changed = execute(state, request)
+        _, after, changed = apply_request(state, request)
         if changed:
-            writes[after.revision] = events_of(state, after, changed)
+            writes[after.revision] = derive_watch_events(state, after, changed)
         state = after
     return writes
 
 
-def send(
-    rng: random.Random, watch: Watch, writes: dict[int, tuple[Event, ...]], last: int
+def deliver_events(
+    rng: random.Random, watch: Watch, writes: dict[int, tuple[Event, ...]], last_revision: int
 ) -> Watch:
     """Have a watch sent all that it is to be sent up to a revision."""
     watch.responses.append(Response(watch.start and rng.randrange(1, 50), created=True))
     batch: list[Event] = []
-    for revision in range(watch.start, last + 1):
-        events = [event for event in writes.get(revision, ()) if watch.wants(event)]
+    for revision in range(watch.start, last_revision + 1):
+        events = [event for event in writes.get(revision, ()) if watch.matches_event(event)]
         batch += [event if watch.prev else event._replace(prev=None) for event in events]
         if batch and rng.random() < 0.6:
             watch.responses.append(Response(revision, tuple(batch)))
@@ -57,34 +57,34 @@ def send(
         if not batch and rng.random() < 0.1:
             watch.responses.append(Response(revision))
     if batch:
-        watch.responses.append(Response(last, tuple(batch)))
+        watch.responses.append(Response(last_revision, tuple(batch)))
     return watch
 
 
-def good(seed: int) -> tuple[Watch, dict[int, tuple[Event, ...]], int]:
+def generate_valid_watch(seed: int) -> tuple[Watch, dict[int, tuple[Event, ...]], int]:
     rng = random.Random(seed)
-    writes = random_writes(rng, 60)
+    writes = generate_writes(rng, 60)
     key, end = rng.choice([(b"a", b""), (b"a", b"c"), (b"\0", b"\0")])
     watch = Watch(key, end, rng.randrange(1, 20), prev=rng.random() < 0.5)
     watch.puts, watch.deletes = rng.choice([(True, True), (True, False), (False, True)])
-    return send(rng, watch, writes, max(writes)), writes, max(writes)
+    return deliver_events(rng, watch, writes, max(writes)), writes, max(writes)
 
 
 @settings(max_examples=100)
 @given(seed=st.integers(0, 1_000_000))
-def test_a_watch_that_was_sent_everything_passes(seed: int) -> None:
-    watch, writes, last = good(seed)
-    assert check_watch(watch, writes, until=last) == []
+def test_watch_with_all_events_passes(seed: int) -> None:
+    watch, writes, last_revision = generate_valid_watch(seed)
+    assert check_watch(watch, writes, until=last_revision) == []
 
 
 @settings(max_examples=50)
 @given(seed=st.integers(0, 1_000_000))
-def test_a_watch_that_is_resumed_passes(seed: int) -> None:
+def test_resumed_watch_passes(seed: int) -> None:
     rng = random.Random(seed)
-    writes = random_writes(rng, 40)
-    first = send(rng, Watch(b"a", b"\0", 1), writes, 20)
-    second = Watch(b"a", b"\0", first.next_start(), resumes=first)
-    send(rng, second, writes, max(writes))
+    writes = generate_writes(rng, 40)
+    first = deliver_events(rng, Watch(b"a", b"\0", 1), writes, 20)
+    second = Watch(b"a", b"\0", first.get_resume_revision(), resumes=first)
+    deliver_events(rng, second, writes, max(writes))
     assert check_watches([first, second], writes) == []
     assert check_watch(second, writes, until=max(writes)) == []
 
@@ -92,174 +92,181 @@ def test_a_watch_that_is_resumed_passes(seed: int) -> None:
 # Good ones, spoilt: each gives the promise that is broken
 
 
-def _with_events(watch: Watch, wanted: int = 1) -> list[int]:
-    return [i for i, r in enumerate(watch.responses) if len(r.events) >= wanted]
+def _find_event_responses(watch: Watch, min_events: int = 1) -> list[int]:
+    return [i for i, r in enumerate(watch.responses) if len(r.events) >= min_events]
 
 
 def drop_event(rng: random.Random, watch: Watch) -> set[str]:
-    place = rng.choice(_with_events(watch)[:-1])
-    response = watch.responses[place]
-    watch.responses[place] = replace(response, events=response.events[1:])
+    index = rng.choice(_find_event_responses(watch)[:-1])
+    response = watch.responses[index]
+    watch.responses[index] = replace(response, events=response.events[1:])
     return {"reliable", "bookmarkable"}
 
 
 def drop_response(rng: random.Random, watch: Watch) -> set[str]:
-    del watch.responses[rng.choice(_with_events(watch)[:-1])]
+    del watch.responses[rng.choice(_find_event_responses(watch)[:-1])]
     return {"reliable", "bookmarkable"}
 
 
 def repeat_response(rng: random.Random, watch: Watch) -> set[str]:
-    place = rng.choice(_with_events(watch))
-    watch.responses.append(watch.responses[place])
+    index = rng.choice(_find_event_responses(watch))
+    watch.responses.append(watch.responses[index])
     return {"unique"}
 
 
 def swap_responses(rng: random.Random, watch: Watch) -> set[str]:
-    one, other = sorted(rng.sample(_with_events(watch), 2))
+    first, second = sorted(rng.sample(_find_event_responses(watch), 2))
     responses = watch.responses
-    responses[one], responses[other] = responses[other], responses[one]
+    responses[first], responses[second] = responses[second], responses[first]
     return {"ordered"}
 
 
 def split_revision(rng: random.Random, watch: Watch) -> set[str]:
-    for place in _with_events(watch, 2):
-        events = watch.responses[place].events
+    for index in _find_event_responses(watch, 2):
+        events = watch.responses[index].events
         for cut in range(1, len(events)):
             if events[cut - 1].kv.mod == events[cut].kv.mod:
-                revision = watch.responses[place].revision
+                revision = watch.responses[index].revision
                 halves = [Response(revision, events[:cut]), Response(revision, events[cut:])]
-                watch.responses[place : place + 1] = halves
+                watch.responses[index : index + 1] = halves
                 return {"atomic"}
     return set()
 
 
-def early_notice(rng: random.Random, watch: Watch) -> set[str]:
-    place = rng.choice(_with_events(watch))
-    events = watch.responses[place].events
-    watch.responses.insert(place, Response(events[-1].kv.mod))
+def insert_early_progress(rng: random.Random, watch: Watch) -> set[str]:
+    index = rng.choice(_find_event_responses(watch))
+    events = watch.responses[index].events
+    watch.responses.insert(index, Response(events[-1].kv.mod))
     return {"bookmarkable"}
 
 
-def _pick(rng: random.Random, watch: Watch) -> tuple[int, Event]:
-    place = rng.choice(_with_events(watch))
-    return place, watch.responses[place].events[0]
+def _pick_event(rng: random.Random, watch: Watch) -> tuple[int, Event]:
+    index = rng.choice(_find_event_responses(watch))
+    return index, watch.responses[index].events[0]
 
 
-def wrong_value(rng: random.Random, watch: Watch) -> set[str]:
-    place, event = _pick(rng, watch)
-    wrong = event._replace(kv=event.kv._replace(value=b"never written", version=1))
-    events = (wrong, *watch.responses[place].events[1:])
-    watch.responses[place] = replace(watch.responses[place], events=events)
+def corrupt_value(rng: random.Random, watch: Watch) -> set[str]:
+    index, event = _pick_event(rng, watch)
+    corrupted = event._replace(kv=event.kv._replace(value=b"never written", version=1))
+    events = (corrupted, *watch.responses[index].events[1:])
+    watch.responses[index] = replace(watch.responses[index], events=events)
     return {"faithful"}
 
 
-def wrong_kind(rng: random.Random, watch: Watch) -> set[str]:
-    place, event = _pick(rng, watch)
-    wrong = event._replace(kind="put" if event.kind == "delete" else "delete")
-    events = (wrong, *watch.responses[place].events[1:])
-    watch.responses[place] = replace(watch.responses[place], events=events)
+def flip_event_type(rng: random.Random, watch: Watch) -> set[str]:
+    index, event = _pick_event(rng, watch)
+    corrupted = event._replace(kind="put" if event.kind == "delete" else "delete")
+    events = (corrupted, *watch.responses[index].events[1:])
+    watch.responses[index] = replace(watch.responses[index], events=events)
     return {"faithful"}
 
 
-def wrong_prev(rng: random.Random, watch: Watch) -> set[str]:
+def corrupt_prev_kv(rng: random.Random, watch: Watch) -> set[str]:
     if not watch.prev:
         return set()
-    place, event = _pick(rng, watch)
-    wrong = event._replace(prev=KeyValue(event.kv.key, b"never written", 1, 1, 1))
-    events = (wrong, *watch.responses[place].events[1:])
-    watch.responses[place] = replace(watch.responses[place], events=events)
+    index, event = _pick_event(rng, watch)
+    corrupted = event._replace(prev=KeyValue(event.kv.key, b"never written", 1, 1, 1))
+    events = (corrupted, *watch.responses[index].events[1:])
+    watch.responses[index] = replace(watch.responses[index], events=events)
     return {"faithful"}
 
 
-def invented(rng: random.Random, watch: Watch) -> set[str]:
+def append_spurious_event(rng: random.Random, watch: Watch) -> set[str]:
     event = Event("put", KeyValue(watch.key, b"", 1000, 1000, 1))
     watch.responses.append(Response(1000, (event,)))
     return {"faithful"}
 
 
-def cut_short(rng: random.Random, watch: Watch) -> set[str]:
-    del watch.responses[_with_events(watch)[-1] :]
+def truncate_responses(rng: random.Random, watch: Watch) -> set[str]:
+    del watch.responses[_find_event_responses(watch)[-1] :]
     return {"reliable", "bookmarkable"}
 
 
-SPOILERS = [
+MUTATORS = [
     drop_event,
     drop_response,
     repeat_response,
     swap_responses,
     split_revision,
-    early_notice,
-    wrong_value,
-    wrong_kind,
-    wrong_prev,
-    invented,
-    cut_short,
+    insert_early_progress,
+    corrupt_value,
+    flip_event_type,
+    corrupt_prev_kv,
+    append_spurious_event,
+    truncate_responses,
 ]
 
 
-@pytest.mark.parametrize("spoil", SPOILERS, ids=lambda spoil: spoil.__name__)
+@pytest.mark.parametrize("mutate", MUTATORS, ids=lambda mutate: mutate.__name__)
 @settings(max_examples=40)
 @given(seed=st.integers(0, 1_000_000))
 @pytest.mark.slow
-def test_a_spoilt_watch_is_found(spoil, seed: int) -> None:  # type: ignore[no-untyped-def]
-    watch, writes, last = good(seed)
-    if len(_with_events(watch)) < 3:
+def test_mutated_watch_violates_expected_guarantee(mutate, seed: int) -> None:  # type: ignore[no-untyped-def]
+    watch, writes, last_revision = generate_valid_watch(seed)
+    if len(_find_event_responses(watch)) < 3:
         return
-    broken = spoil(random.Random(seed), watch)
-    if broken:
-        found = {violation.promise for violation in check_watch(watch, writes, until=last)}
-        assert found & broken
+    expected = mutate(random.Random(seed), watch)
+    if expected:
+        violated = {
+            violation.guarantee for violation in check_watch(watch, writes, until=last_revision)
+        }
+        assert violated & expected
 
 
 # By hand
 
 
-def put(revision: int, key: bytes = b"a") -> Event:
+def make_put_event(revision: int, key: bytes = b"a") -> Event:
     return Event("put", KeyValue(key, b"v%d" % revision, revision, revision, 1))
 
 
-WRITES = {n: (put(n),) for n in range(2, 8)}
+WRITES = {n: (make_put_event(n),) for n in range(2, 8)}
 
 
-def test_a_watch_from_the_present_owes_what_comes_after() -> None:
-    watch = Watch(b"a", responses=[Response(3, created=True), Response(4, (put(4),))])
+def test_watch_without_start_revision_must_get_all_later_events() -> None:
+    watch = Watch(b"a", responses=[Response(3, created=True), Response(4, (make_put_event(4),))])
     assert check_watch(watch, WRITES) == []
-    late = Watch(b"a", responses=[Response(3, created=True), Response(5, (put(5),))])
-    assert [v.promise for v in check_watch(late, WRITES)] == ["reliable"]
+    late = Watch(b"a", responses=[Response(3, created=True), Response(5, (make_put_event(5),))])
+    assert [v.guarantee for v in check_watch(late, WRITES)] == ["reliable"]
 
 
-def test_a_resumed_watch_may_not_repeat_nor_leave_out() -> None:
+def test_resumed_watch_must_not_repeat_or_skip_events() -> None:
     first = Watch(
-        b"a", start=2, responses=[Response(1, created=True), Response(3, (put(2), put(3)))]
+        b"a",
+        start=2,
+        responses=[Response(1, created=True), Response(3, (make_put_event(2), make_put_event(3)))],
     )
-    again = Watch(b"a", start=3, resumes=first, responses=[Response(3, (put(3),))])
-    assert {v.promise for v in check_watch(again, WRITES)} == {"resumable"}
-    gap = Watch(b"a", start=5, resumes=first, responses=[Response(5, (put(5),))])
-    assert {v.promise for v in check_watch(gap, WRITES)} == {"resumable"}
+    overlapping = Watch(b"a", start=3, resumes=first, responses=[Response(3, (make_put_event(3),))])
+    assert {v.guarantee for v in check_watch(overlapping, WRITES)} == {"resumable"}
+    gap = Watch(b"a", start=5, resumes=first, responses=[Response(5, (make_put_event(5),))])
+    assert {v.guarantee for v in check_watch(gap, WRITES)} == {"resumable"}
 
 
-def test_a_notice_moves_the_start_of_the_next_watch() -> None:
+def test_progress_notification_advances_resume_revision() -> None:
     first = Watch(b"b", start=2, responses=[Response(1, created=True), Response(6)])
-    assert first.next_start() == 7
-    assert Watch(b"b", start=2).next_start() == 2
+    assert first.get_resume_revision() == 7
+    assert Watch(b"b", start=2).get_resume_revision() == 2
 
 
-def test_fragments_of_a_response_are_one() -> None:
-    writes = {2: (put(2, b"a"), put(2, b"b"))}
-    parts = [Response(2, (put(2, b"a"),), fragment=True), Response(2, (put(2, b"b"),))]
-    assert check_watch(Watch(b"a", b"c", 2, responses=parts), writes) == []
-    parts[0] = replace(parts[0], fragment=False)
-    found = check_watch(Watch(b"a", b"c", 2, responses=parts), writes)
-    assert [v.promise for v in found] == ["atomic"]
+def test_fragments_count_as_one_response() -> None:
+    writes = {2: (make_put_event(2, b"a"), make_put_event(2, b"b"))}
+    fragments = [
+        Response(2, (make_put_event(2, b"a"),), fragment=True),
+        Response(2, (make_put_event(2, b"b"),)),
+    ]
+    assert check_watch(Watch(b"a", b"c", 2, responses=fragments), writes) == []
+    fragments[0] = replace(fragments[0], fragment=False)
+    violations = check_watch(Watch(b"a", b"c", 2, responses=fragments), writes)
+    assert [v.guarantee for v in violations] == ["atomic"]
 
 
-def test_a_watch_that_was_ended_owes_nothing_more() -> None:
-    ended = Watch(b"a", start=2, responses=[Response(0, canceled=True, compacted=5)])
-    assert check_watch(ended, WRITES, until=7) == []
+def test_canceled_watch_needs_no_further_events() -> None:
+    canceled = Watch(b"a", start=2, responses=[Response(0, canceled=True, compacted=5)])
+    assert check_watch(canceled, WRITES, until=7) == []
 
 
-def test_what_was_not_asked_for_may_not_come() -> None:
-    watch = Watch(b"a", start=2, puts=False, responses=[Response(2, (put(2),))])
+def test_unrequested_events_are_violations() -> None:
+    watch = Watch(b"a", start=2, puts=False, responses=[Response(2, (make_put_event(2),))])
     assert "not requested" in str(check_watch(watch, WRITES)[0])
-    early = Watch(b"a", start=4, responses=[Response(2, (put(3), put(4)))])
+    early = Watch(b"a", start=4, responses=[Response(2, (make_put_event(3), make_put_event(4)))])
     assert "older than the start" in str(check_watch(early, WRITES)[0])

@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args, overload
 
 from kvorum.client import methods
 from kvorum.client.aio.transport import Transport
-from kvorum.client.arguments import text, whole
-from kvorum.client.data import Access, Data, Member, Permission, Status
-from kvorum.client.errors import Error, Refused, Unavailable
-from kvorum.client.methods import Method
-from kvorum.client.plans.keys import View
+from kvorum.client.arguments import check_int, check_str
+from kvorum.client.data import Member, MemberStatus, Permission, PermissionType, StrOrBytes
+from kvorum.client.errors import Error, InvalidRequest, Unavailable
+from kvorum.client.methods import RpcMethod
+from kvorum.client.plans.keys import SessionView
 from kvorum.client.session import Endpoint
-from kvorum.client.settings import Path
-from kvorum.client.spaces import MISSING, Missing, Space, decode
-from kvorum.common.keyranges import end_of
+from kvorum.client.settings import StrPath
+from kvorum.client.spaces import MISSING, KeyNamespace, MissingType, key_to_str
+from kvorum.common.keyranges import get_prefix_range_end
 from kvorum.common.pb import authpb
 from kvorum.common.pb import etcdserverpb as pb
 
@@ -23,280 +23,302 @@ if TYPE_CHECKING:
 
 M = TypeVar("M")
 
-_DEFRAGMENT_TIME: Final = 3600.0
+_DEFRAGMENT_TIMEOUT_SECONDS: Final = 3600.0
 """Seconds. Defragmentation can take very long, so this only protects against a member that
 hangs."""
 
 
-class _Room:
-    def __init__(self, transport: Transport, view: View) -> None:
+class _AdminBase:
+    def __init__(self, transport: Transport, view: SessionView) -> None:
         self._transport = transport
         self._view = view
 
-    async def _ask(
+    async def _call(
         self,
-        method: Method[M],
+        method: RpcMethod[M],
         request: Message,
         *,
         at: Endpoint | None = None,
         timeout: float | None = None,  # noqa: ASYNC109
     ) -> M:
         view = self._view
-        plan = view.session.ask(method, request, timeout or view.timeout, at=at)
+        plan = view.session.call(method, request, timeout or view.timeout, at=at)
         return await self._transport.run(plan)
 
 
-class AsyncAuth(_Room):
+class AsyncAuth(_AdminBase):
     """Users, roles and permissions. The methods correspond to `etcdctl user` and `etcdctl role`."""
 
     async def enable(self) -> None:
         """Enable authentication, so that every client needs a user. First, create a user named
         ``root`` with the role ``root``."""
-        await self._ask(methods.AUTH_ENABLE, pb.AuthEnableRequest())
+        await self._call(methods.AUTH_ENABLE, pb.AuthEnableRequest())
         # The client may not have a token yet, because none was needed until now.
-        self._view.session.forget_token()
+        self._view.session.invalidate_token()
 
     async def disable(self) -> None:
         """Disable authentication, so that clients no longer need a user."""
-        await self._ask(methods.AUTH_DISABLE, pb.AuthDisableRequest())
+        await self._call(methods.AUTH_DISABLE, pb.AuthDisableRequest())
 
     async def users(self) -> list[str]:
         """Return the names of all users."""
-        return list((await self._ask(methods.USER_LIST, pb.AuthUserListRequest())).users)
+        return list((await self._call(methods.USER_LIST, pb.AuthUserListRequest())).users)
 
     async def add_user(self, name: str, *, password: str | None) -> None:
         """Create a user. If `password` is None, the user can only authenticate with a client
         certificate."""
-        request = pb.AuthUserAddRequest(name=text("name", name))
+        request = pb.AuthUserAddRequest(name=check_str("name", name))
         if password is None:
             request.options.no_password = True
         else:
-            request.password = text("password", password)
-        await self._ask(methods.USER_ADD, request)
+            request.password = check_str("password", password)
+        await self._call(methods.USER_ADD, request)
 
     async def change_password(self, name: str, password: str) -> None:
         """Change a user's password."""
         request = pb.AuthUserChangePasswordRequest(
-            name=text("name", name), password=text("password", password)
+            name=check_str("name", name), password=check_str("password", password)
         )
-        await self._ask(methods.USER_PASSWORD, request)
+        await self._call(methods.USER_PASSWORD, request)
 
     async def delete_user(self, name: str) -> None:
         """Delete a user."""
-        await self._ask(methods.USER_DELETE, pb.AuthUserDeleteRequest(name=text("name", name)))
+        await self._call(
+            methods.USER_DELETE, pb.AuthUserDeleteRequest(name=check_str("name", name))
+        )
 
     async def roles(self, *, user: str | None = None) -> list[str]:
         """Return the names of all roles, or of the roles that a `user` has."""
         if user is None:
-            return list((await self._ask(methods.ROLE_LIST, pb.AuthRoleListRequest())).roles)
-        request = pb.AuthUserGetRequest(name=text("user", user))
-        return list((await self._ask(methods.USER_GET, request)).roles)
+            return list((await self._call(methods.ROLE_LIST, pb.AuthRoleListRequest())).roles)
+        request = pb.AuthUserGetRequest(name=check_str("user", user))
+        return list((await self._call(methods.USER_GET, request)).roles)
 
     async def add_role(self, name: str) -> None:
         """Create a role, which has no permissions yet."""
-        await self._ask(methods.ROLE_ADD, pb.AuthRoleAddRequest(name=text("name", name)))
+        await self._call(methods.ROLE_ADD, pb.AuthRoleAddRequest(name=check_str("name", name)))
 
     async def delete_role(self, name: str) -> None:
         """Delete a role. Its users lose the role's permissions."""
-        await self._ask(methods.ROLE_DELETE, pb.AuthRoleDeleteRequest(role=text("name", name)))
+        await self._call(
+            methods.ROLE_DELETE, pb.AuthRoleDeleteRequest(role=check_str("name", name))
+        )
 
     async def grant_role(self, user: str, role: str) -> None:
         """Give a user a role."""
-        request = pb.AuthUserGrantRoleRequest(user=text("user", user), role=text("role", role))
-        await self._ask(methods.USER_GRANT, request)
+        request = pb.AuthUserGrantRoleRequest(
+            user=check_str("user", user), role=check_str("role", role)
+        )
+        await self._call(methods.USER_GRANT, request)
 
     async def revoke_role(self, user: str, role: str) -> None:
         """Take a role away from a user."""
-        request = pb.AuthUserRevokeRoleRequest(name=text("user", user), role=text("role", role))
-        await self._ask(methods.USER_REVOKE, request)
+        request = pb.AuthUserRevokeRoleRequest(
+            name=check_str("user", user), role=check_str("role", role)
+        )
+        await self._call(methods.USER_REVOKE, request)
 
     async def permissions(self, role: str) -> list[Permission]:
         """Return a role's permissions."""
-        answer = await self._ask(methods.ROLE_GET, pb.AuthRoleGetRequest(role=text("role", role)))
-        return [_permission(self._view.space, found) for found in answer.perm]
+        response = await self._call(
+            methods.ROLE_GET, pb.AuthRoleGetRequest(role=check_str("role", role))
+        )
+        return [
+            _permission_from_proto(self._view.namespace, permission) for permission in response.perm
+        ]
 
     @overload
-    async def grant_permission(self, role: str, access: Access, key: Data) -> None: ...
-    @overload
-    async def grant_permission(self, role: str, access: Access, *, prefix: Data) -> None: ...
+    async def grant_permission(
+        self, role: str, access: PermissionType, key: StrOrBytes
+    ) -> None: ...
     @overload
     async def grant_permission(
-        self, role: str, access: Access, *, start: Data, end: Data | None
+        self, role: str, access: PermissionType, *, prefix: StrOrBytes
+    ) -> None: ...
+    @overload
+    async def grant_permission(
+        self, role: str, access: PermissionType, *, start: StrOrBytes, end: StrOrBytes | None
     ) -> None: ...
     async def grant_permission(
         self,
         role: str,
-        access: Access,
-        key: Data | None = None,
+        access: PermissionType,
+        key: StrOrBytes | None = None,
         *,
-        prefix: Data | None = None,
-        start: Data | None = None,
-        end: Data | Missing | None = MISSING,
+        prefix: StrOrBytes | None = None,
+        start: StrOrBytes | None = None,
+        end: StrOrBytes | MissingType | None = MISSING,
     ) -> None:
         """Grant a role ``"read"``, ``"write"`` or ``"readwrite"`` access to a key, to all keys with
         a `prefix`, or to the keys from `start` up to `end`."""
-        if access not in get_args(Access):
+        if access not in get_args(PermissionType):
             raise ValueError(f"access must be read, write or readwrite, not {access!r}")
-        first, after = self._view.space.span(key, prefix, start, end)
-        kind = authpb.Permission.Type.Value(access.upper())
-        granted = authpb.Permission(permType=kind, key=first, range_end=after)
-        request = pb.AuthRoleGrantPermissionRequest(name=text("role", role), perm=granted)
-        await self._ask(methods.ROLE_GRANT, request)
+        range_start, range_end = self._view.namespace.resolve_range(key, prefix, start, end)
+        perm_type = authpb.Permission.Type.Value(access.upper())
+        permission = authpb.Permission(permType=perm_type, key=range_start, range_end=range_end)
+        request = pb.AuthRoleGrantPermissionRequest(name=check_str("role", role), perm=permission)
+        await self._call(methods.ROLE_GRANT, request)
 
     @overload
-    async def revoke_permission(self, role: str, key: Data) -> None: ...
+    async def revoke_permission(self, role: str, key: StrOrBytes) -> None: ...
     @overload
-    async def revoke_permission(self, role: str, *, prefix: Data) -> None: ...
+    async def revoke_permission(self, role: str, *, prefix: StrOrBytes) -> None: ...
     @overload
-    async def revoke_permission(self, role: str, *, start: Data, end: Data | None) -> None: ...
+    async def revoke_permission(
+        self, role: str, *, start: StrOrBytes, end: StrOrBytes | None
+    ) -> None: ...
     async def revoke_permission(
         self,
         role: str,
-        key: Data | None = None,
+        key: StrOrBytes | None = None,
         *,
-        prefix: Data | None = None,
-        start: Data | None = None,
-        end: Data | Missing | None = MISSING,
+        prefix: StrOrBytes | None = None,
+        start: StrOrBytes | None = None,
+        end: StrOrBytes | MissingType | None = MISSING,
     ) -> None:
         """Revoke a permission. Specify the same key, `prefix`, or `start` and `end` as when it was
         granted."""
-        first, after = self._view.space.span(key, prefix, start, end)
+        range_start, range_end = self._view.namespace.resolve_range(key, prefix, start, end)
         request = pb.AuthRoleRevokePermissionRequest(
-            role=text("role", role), key=first, range_end=after
+            role=check_str("role", role), key=range_start, range_end=range_end
         )
-        await self._ask(methods.ROLE_REVOKE, request)
+        await self._call(methods.ROLE_REVOKE, request)
 
 
-def _permission(space: Space, found: authpb.Permission) -> Permission:
+def _permission_from_proto(namespace: KeyNamespace, permission: authpb.Permission) -> Permission:
     """Keys outside the client's namespace keep their full names."""
-    access: Any = authpb.Permission.Type.Name(found.permType).lower()
-    is_inside = found.key.startswith(space.prefix)
-    if not is_inside:
-        space = Space()
-    start = space.name(found.key)
-    if not found.range_end:
+    access: Any = authpb.Permission.Type.Name(permission.permType).lower()
+    in_namespace = permission.key.startswith(namespace.prefix)
+    if not in_namespace:
+        namespace = KeyNamespace()
+    start = namespace.to_client_key(permission.key)
+    if not permission.range_end:
         return Permission(access, start, f"{start}\0")
-    if found.range_end == end_of(space.prefix):
+    if permission.range_end == get_prefix_range_end(namespace.prefix):
         return Permission(access, start, None)
-    if not found.range_end.startswith(space.prefix):
-        return Permission(access, decode(found.key), decode(found.range_end))
-    return Permission(access, start, space.name(found.range_end))
+    if not permission.range_end.startswith(namespace.prefix):
+        return Permission(access, key_to_str(permission.key), key_to_str(permission.range_end))
+    return Permission(access, start, namespace.to_client_key(permission.range_end))
 
 
-class AsyncCluster(_Room):
+class AsyncCluster(_AdminBase):
     """The cluster's members and their maintenance. The methods correspond to etcdctl's commands.
     Members are identified by their IDs, which `members` returns."""
 
     async def members(self) -> list[Member]:
         """Return all members of the cluster."""
-        answer = await self._ask(methods.MEMBER_LIST, pb.MemberListRequest(linearizable=True))
-        return list(map(_member, answer.members))
+        response = await self._call(methods.MEMBER_LIST, pb.MemberListRequest(linearizable=True))
+        return list(map(_member_from_proto, response.members))
 
     async def add_member(self, *peer_urls: str, learner: bool = False) -> Member:
         """Add a member that other members can reach at `peer_urls`, and return it. Then start the
         new server. A `learner` receives all data, but cannot vote until you promote it."""
-        urls = [text("a peer URL", url) for url in peer_urls]
+        urls = [check_str("a peer URL", url) for url in peer_urls]
         request = pb.MemberAddRequest(peerURLs=urls, isLearner=learner)
-        return _member((await self._ask(methods.MEMBER_ADD, request)).member)
+        return _member_from_proto((await self._call(methods.MEMBER_ADD, request)).member)
 
     async def promote_member(self, member: int) -> None:
         """Turn a learner into a voting member."""
-        await self._ask(methods.MEMBER_PROMOTE, pb.MemberPromoteRequest(ID=_id(member)))
+        await self._call(
+            methods.MEMBER_PROMOTE, pb.MemberPromoteRequest(ID=_check_member_id(member))
+        )
 
     async def update_member(self, member: int, *peer_urls: str) -> None:
         """Change the URLs at which the other members can reach a member."""
-        urls = [text("a peer URL", url) for url in peer_urls]
-        request = pb.MemberUpdateRequest(ID=_id(member), peerURLs=urls)
-        await self._ask(methods.MEMBER_UPDATE, request)
+        urls = [check_str("a peer URL", url) for url in peer_urls]
+        request = pb.MemberUpdateRequest(ID=_check_member_id(member), peerURLs=urls)
+        await self._call(methods.MEMBER_UPDATE, request)
 
     async def remove_member(self, member: int) -> None:
         """Remove a member from the cluster."""
-        await self._ask(methods.MEMBER_REMOVE, pb.MemberRemoveRequest(ID=_id(member)))
+        await self._call(methods.MEMBER_REMOVE, pb.MemberRemoveRequest(ID=_check_member_id(member)))
 
     async def move_leader(self, member: int) -> None:
         """Make another member the leader. Raises Unavailable if there is no leader at the
         moment."""
-        request = pb.MoveLeaderRequest(targetID=_id(member))
-        for endpoint, answer in (await self._found()).values():
-            if answer.leader == answer.header.member_id:  # only the leader accepts this request
-                await self._ask(methods.MOVE_LEADER, request, at=endpoint)
+        request = pb.MoveLeaderRequest(targetID=_check_member_id(member))
+        for endpoint, response in (await self._fetch_member_statuses()).values():
+            if response.leader == response.header.member_id:  # only the leader accepts this request
+                await self._call(methods.MOVE_LEADER, request, at=endpoint)
                 return
         raise Unavailable("the cluster has no leader, or its leader is not responding")
 
-    async def status(self) -> list[Status]:
+    async def status(self) -> list[MemberStatus]:
         """Return the status of every member that responds. Raises Unavailable if none does."""
         return [
-            Status(
+            MemberStatus(
                 endpoint=str(endpoint),
-                member=one.header.member_id,
-                leader=one.leader,
-                version=one.version,
-                revision=one.header.revision,
-                size=one.dbSize,
-                alarms=list(one.errors),
+                member=status.header.member_id,
+                leader=status.leader,
+                version=status.version,
+                revision=status.header.revision,
+                size=status.dbSize,
+                alarms=list(status.errors),
             )
-            for endpoint, one in (await self._found()).values()
+            for endpoint, status in (await self._fetch_member_statuses()).values()
         ]
 
     async def compact(self, revision: int) -> None:
         """Delete the history before `revision`. The current value of each key is kept."""
-        await self._ask(methods.COMPACT, pb.CompactionRequest(revision=whole("revision", revision)))
+        await self._call(
+            methods.COMPACT, pb.CompactionRequest(revision=check_int("revision", revision))
+        )
 
     async def defragment(self, member: int) -> None:
         """Release a member's unused disk space. Kvorum continues to handle requests in the
         meantime; etcd does not. Raises Refused if no member with this ID responds."""
-        member = _id(member)
-        found = await self._found()
-        if member not in found:
-            raise Refused(f"no member with the ID {member:x} responds")
-        await self._ask(
+        member = _check_member_id(member)
+        statuses = await self._fetch_member_statuses()
+        if member not in statuses:
+            raise InvalidRequest(f"no member with the ID {member:x} responds")
+        await self._call(
             methods.DEFRAGMENT,
             pb.DefragmentRequest(),
-            at=found[member][0],
-            timeout=_DEFRAGMENT_TIME,
+            at=statuses[member][0],
+            timeout=_DEFRAGMENT_TIMEOUT_SECONDS,
         )
 
     async def disarm(self) -> None:
         """Disarm all alarms."""
-        for alarm in (await self._ask(methods.ALARM, pb.AlarmRequest())).alarms:
+        for alarm in (await self._call(methods.ALARM, pb.AlarmRequest())).alarms:
             request = pb.AlarmRequest(
                 action=pb.AlarmRequest.DEACTIVATE, memberID=alarm.memberID, alarm=alarm.alarm
             )
-            await self._ask(methods.ALARM, request)
+            await self._call(methods.ALARM, request)
 
-    async def snapshot(self, path: Path) -> int:
+    async def snapshot(self, path: StrPath) -> int:
         """Save a backup to the file `path`, and return the backup's revision. The file appears, or
         replaces an older one, only when the backup is complete and verified.
         `etcdutl snapshot restore` restores it."""
-        from kvorum.client.aio.snapshot import save
+        from kvorum.client.aio.snapshot import save_snapshot
 
         background = self._transport.background
-        return await background.run(lambda: save(background.transport, self._view, path))
+        return await background.run(lambda: save_snapshot(background.transport, self._view, path))
 
-    async def _found(self) -> dict[int, tuple[Endpoint, pb.StatusResponse]]:
+    async def _fetch_member_statuses(self) -> dict[int, tuple[Endpoint, pb.StatusResponse]]:
         """Return the members that respond, by ID. Raises Unavailable if none does."""
         # This also finds the addresses of all members. It does not require a majority.
-        await self._ask(methods.STATUS, pb.StatusRequest())
-        answers: dict[int, tuple[Endpoint, pb.StatusResponse]] = {}
-        failure: Error = Unavailable("no member responds")
+        await self._call(methods.STATUS, pb.StatusRequest())
+        statuses: dict[int, tuple[Endpoint, pb.StatusResponse]] = {}
+        last_error: Error = Unavailable("no member responds")
         for endpoint in tuple(self._view.session.endpoints):
             try:
-                answer = await self._ask(methods.STATUS, pb.StatusRequest(), at=endpoint)
+                response = await self._call(methods.STATUS, pb.StatusRequest(), at=endpoint)
             except Error as error:
-                failure = error
+                last_error = error
             else:
-                answers.setdefault(answer.header.member_id, (endpoint, answer))
-        if not answers:
-            raise failure
-        return answers
+                statuses.setdefault(response.header.member_id, (endpoint, response))
+        if not statuses:
+            raise last_error
+        return statuses
 
 
-def _id(member: int) -> int:
+def _check_member_id(member: int) -> int:
     """Check a member's ID. It is an unsigned 64-bit number, unlike all other numbers in etcd."""
-    return whole("member", member, most=2**64 - 1)
+    return check_int("member", member, maximum=2**64 - 1)
 
 
-def _member(found: pb.Member) -> Member:
+def _member_from_proto(member: pb.Member) -> Member:
     return Member(
-        found.ID, found.name, list(found.peerURLs), list(found.clientURLs), found.isLearner
+        member.ID, member.name, list(member.peerURLs), list(member.clientURLs), member.isLearner
     )

@@ -13,49 +13,49 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Background:
+class BackgroundRunner:
     """The counterpart of the blocking client's thread. Both have the same methods, so that the code
     that uses them is the same in both forms."""
 
     def __init__(self, transport: Transport) -> None:
         self.transport = transport
-        self._process = os.getpid()
+        self._pid = os.getpid()
 
     @property
-    def is_here(self) -> bool:
+    def is_running(self) -> bool:
         """Whether this is still the process that created it, and not a fork."""
-        return self._process == os.getpid()
+        return self._pid == os.getpid()
 
-    async def run(self, work: Callable[[], Awaitable[T]]) -> T:
-        return await work()
+    async def run(self, func: Callable[[], Awaitable[T]]) -> T:
+        return await func()
 
-    def soon(self, call: Callable[[], object]) -> None:
-        call()
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        callback()
 
 
-class Body:
-    """The code that runs while something is held. Once `begin` has been called, a loss cancels
+class LeaseLossScope:
+    """The code that runs while something is held. Once `enter` has been called, a loss cancels
     it."""
 
     def __init__(self, on_lost: Callable[[], object] | None) -> None:
         self._on_lost = on_lost
-        self._limit: asyncio.Timeout | None = None
+        self._timeout: asyncio.Timeout | None = None
 
-    async def begin(self) -> None:
-        self._limit = asyncio.timeout(None)
-        await self._limit.__aenter__()
+    async def enter(self) -> None:
+        self._timeout = asyncio.timeout(None)
+        await self._timeout.__aenter__()
 
-    def lose(self) -> None:
-        if self._limit is not None:
-            self._limit.reschedule(0)
+    def notify_lost(self) -> None:
+        if self._timeout is not None:
+            self._timeout.reschedule(0)
         if self._on_lost is not None:
             self._on_lost()
 
-    async def end(self, *error: Any) -> bool:
+    async def exit(self, *exc_info: Any) -> bool:
         """Return whether the loss was the only reason for the cancellation."""
         try:
-            if self._limit is not None:
-                await self._limit.__aexit__(*error)
+            if self._timeout is not None:
+                await self._timeout.__aexit__(*exc_info)
         except TimeoutError:
             return True
         return False

@@ -13,25 +13,25 @@ from typing import TYPE_CHECKING, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from kvorum.client.aio.admin import AsyncAuth, AsyncCluster
 from kvorum.client.aio.transport import Transport
-from kvorum.client.data import Change, Committed, Data, Entry, V
+from kvorum.client.data import CommitResult, Entry, StrOrBytes, V, WatchEvent
 from kvorum.client.errors import Compacted
 from kvorum.client.lease import Lease
-from kvorum.client.methods import DELETE, DELETE_AGAIN, TXN, TXN_AGAIN
+from kvorum.client.methods import DELETE, RETRYABLE_DELETE, RETRYABLE_TXN, TXN
 from kvorum.client.plans import keys, transactions
-from kvorum.client.plans.keys import Batches, Pages, View
-from kvorum.client.plans.leases import lease_id
-from kvorum.client.plans.transactions import Guard, Patience
+from kvorum.client.plans.keys import BatchWriter, RangePaginator, SessionView
+from kvorum.client.plans.leases import resolve_lease_id
+from kvorum.client.plans.transactions import ConflictBackoff, TxnGuard
 from kvorum.client.session import Session
-from kvorum.client.settings import TIMEOUT, Path, read_settings
-from kvorum.client.spaces import MISSING, Missing, Space, Span, encode
-from kvorum.client.steps import Delete, Key, Put, Step
+from kvorum.client.settings import DEFAULT_TIMEOUT_SECONDS, StrPath, resolve_settings
+from kvorum.client.spaces import MISSING, KeyNamespace, MissingType, RequestRange, key_to_bytes
+from kvorum.client.steps import Delete, Key, Put, TxnOp
 from kvorum.common.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
     from ssl import SSLContext
 
-    from kvorum.client.aio.handles import AsyncAnnouncement, AsyncMirror
-    from kvorum.client.aio.held import AsyncHeld, AsyncMutex
+    from kvorum.client.aio.handles import AsyncEphemeralKey, AsyncMirror
+    from kvorum.client.aio.held import AsyncManagedResource, AsyncMutex
     from kvorum.client.aio.watch import AsyncWatch
 
 P = ParamSpec("P")
@@ -47,58 +47,66 @@ class AsyncTransaction(Generic[V]):
     together at the end, or not at all.
     """
 
-    def __init__(self, transport: Transport, view: View) -> None:
+    def __init__(self, transport: Transport, view: SessionView) -> None:
         self._transport = transport
         self._view = view
         self._revision = 0
-        self._read: dict[bytes, Entry[V] | None] = {}
-        self._writes: dict[bytes, Step[V]] = {}
+        self._reads: dict[bytes, Entry[V] | None] = {}
+        self._writes: dict[bytes, TxnOp[V]] = {}
 
     @overload
-    async def get(self, key: Data) -> Entry[V] | None: ...
+    async def get(self, key: StrOrBytes) -> Entry[V] | None: ...
     @overload
-    async def get(self, key: Data, *, default: V | str) -> Entry[V]: ...
-    async def get(self, key: Data, *, default: V | str | None = None) -> Entry[V] | None:
+    async def get(self, key: StrOrBytes, *, default: V | str) -> Entry[V]: ...
+    async def get(self, key: StrOrBytes, *, default: V | str | None = None) -> Entry[V] | None:
         """Return the key's entry. If the key does not exist, return None, or an entry with the
         `default` value."""
-        raw = self._view.space.key(key)
-        missing = None if default is None else self._view.unwritten(key, default)
-        written = self._writes.get(raw)
-        if isinstance(written, Put):
-            return self._view.unwritten(key, written.value)
-        if written is None and raw not in self._read:
-            request = pb.RangeRequest(key=raw, revision=self._revision)
-            answer = await self._transport.run(self._view.read(request))
-            self._revision = self._revision or answer.header.revision
-            self._read[raw] = self._view.entry(answer.kvs[0]) if answer.kvs else None
-        found = None if written else self._read[raw]
-        return missing if found is None else found
+        raw_key = self._view.namespace.to_server_key(key)
+        default_entry = None if default is None else self._view.make_unstored_entry(key, default)
+        pending_write = self._writes.get(raw_key)
+        if isinstance(pending_write, Put):
+            return self._view.make_unstored_entry(key, pending_write.value)
+        if pending_write is None and raw_key not in self._reads:
+            request = pb.RangeRequest(key=raw_key, revision=self._revision)
+            response = await self._transport.run(self._view.read_range(request))
+            self._revision = self._revision or response.header.revision
+            self._reads[raw_key] = self._view.to_entry(response.kvs[0]) if response.kvs else None
+        entry = None if pending_write else self._reads[raw_key]
+        return default_entry if entry is None else entry
 
     def put(
-        self, key: Data, value: V | str, *, ttl: int | None = None, lease: Lease | int | None = None
+        self,
+        key: StrOrBytes,
+        value: V | str,
+        *,
+        ttl: int | None = None,
+        lease: Lease | int | None = None,
     ) -> None:
         """Write a key at the end of the transaction. `ttl` and `lease` work as in the client's
         `put`."""
         # Check the arguments now, so that errors are raised here and not at the end.
-        self._view.raw(value)
-        lease_id(lease)
-        self._writes[self._view.space.key(key)] = Put(key, value, ttl=ttl, lease=lease)
+        self._view.encode_value(value)
+        resolve_lease_id(lease)
+        self._writes[self._view.namespace.to_server_key(key)] = Put(
+            key, value, ttl=ttl, lease=lease
+        )
 
-    def delete(self, key: Data) -> None:
+    def delete(self, key: StrOrBytes) -> None:
         """Delete a key at the end of the transaction."""
-        self._writes[self._view.space.key(key)] = Delete(key)
+        self._writes[self._view.namespace.to_server_key(key)] = Delete(key)
 
-    async def _finish(self) -> bool:
+    async def _try_commit(self) -> bool:
         """Write the changes, unless another client has changed a key that was read. Return whether
         they were written."""
         if not self._writes:
             return True  # all reads were of one revision, so they are consistent
         guards = [
-            Key(self._view.space.name(raw)).mod_revision == (entry.mod_revision if entry else 0)
-            for raw, entry in self._read.items()
+            Key(self._view.namespace.to_client_key(raw_key)).mod_revision
+            == (entry.mod_revision if entry else 0)
+            for raw_key, entry in self._reads.items()
         ]
-        steps = tuple(self._writes.values())
-        return bool(await self._transport.run(transactions.commit(self._view, steps, guards, ())))
+        ops = tuple(self._writes.values())
+        return bool(await self._transport.run(transactions.commit(self._view, ops, guards, ())))
 
 
 class AsyncClient(Generic[V]):
@@ -122,7 +130,7 @@ class AsyncClient(Generic[V]):
     The client belongs to the event loop that first uses it.
     """
 
-    _is_view = False
+    _is_derived = False
     """Whether this client was derived from another one, whose connections it uses."""
 
     def __init__(
@@ -130,16 +138,16 @@ class AsyncClient(Generic[V]):
         *endpoints: str | Iterable[str],
         user: str | None = None,
         password: str | None = None,
-        cacert: Path | None = None,
-        cert: Path | None = None,
-        key: Path | None = None,
+        cacert: StrPath | None = None,
+        cert: StrPath | None = None,
+        key: StrPath | None = None,
         tls: SSLContext | None = None,
-        timeout: float = TIMEOUT,
+        timeout: float = DEFAULT_TIMEOUT_SECONDS,
     ) -> None:
-        settings = read_settings(
+        settings = resolve_settings(
             endpoints, (user, password), (cacert, cert, key), tls=tls, timeout=timeout
         )
-        self._view = View(Session(settings))
+        self._view = SessionView(Session(settings))
         self._transport = Transport(self._view.session)
 
     def __repr__(self) -> str:
@@ -149,7 +157,7 @@ class AsyncClient(Generic[V]):
         return self
 
     async def __aexit__(self, *exc: object) -> None:
-        if not self._is_view:
+        if not self._is_derived:
             await self.close()
 
     async def close(self) -> None:
@@ -161,10 +169,12 @@ class AsyncClient(Generic[V]):
         """
         await self._transport.close()
 
-    def namespace(self, prefix: Data) -> Self:
+    def namespace(self, prefix: StrOrBytes) -> Self:
         """Return a client that adds `prefix` to the start of every key, and removes it from the
         keys that it returns. Both clients share the same connections."""
-        return self._changed(space=Space(self._view.space.prefix + encode(prefix)))
+        return self._derive(
+            namespace=KeyNamespace(self._view.namespace.prefix + key_to_bytes(prefix))
+        )
 
     def with_options(
         self, *, timeout: float | None = None, serializable: bool | None = None
@@ -175,7 +185,7 @@ class AsyncClient(Generic[V]):
         A serializable read asks a single server. It works without a majority of the members, but
         the result may be out of date.
         """
-        return self._changed(timeout=timeout, serializable=serializable)
+        return self._derive(timeout=timeout, serializable=serializable)
 
     def typed(self, model: type[M]) -> AsyncClient[M]:
         """Return a client whose values are objects, stored as JSON. Both clients share the same
@@ -188,26 +198,26 @@ class AsyncClient(Generic[V]):
         A stored value is converted when you read ``entry.value``, which raises Unfit if the value
         does not match the type.
         """
-        from kvorum.client.models import check
+        from kvorum.client.models import require_model_library
 
-        return cast("AsyncClient[M]", self._changed(model=check(model)))
+        return cast("AsyncClient[M]", self._derive(model=require_model_library(model)))
 
-    def _changed(self, **settings: object) -> Self:
-        other = copy(self)
-        other._view = self._view.changed(**settings)
-        other._is_view = True
-        return other
+    def _derive(self, **settings: object) -> Self:
+        client = copy(self)
+        client._view = self._view.replace(**settings)
+        client._is_derived = True
+        return client
 
     # --- keys and values ------------------------------------------------------------------------
 
     @overload
-    async def get(self, key: Data, *, revision: int | None = None) -> Entry[V] | None: ...
+    async def get(self, key: StrOrBytes, *, revision: int | None = None) -> Entry[V] | None: ...
     @overload
     async def get(
-        self, key: Data, *, default: V | str, revision: int | None = None
+        self, key: StrOrBytes, *, default: V | str, revision: int | None = None
     ) -> Entry[V]: ...
     async def get(
-        self, key: Data, *, default: V | str | None = None, revision: int | None = None
+        self, key: StrOrBytes, *, default: V | str | None = None, revision: int | None = None
     ) -> Entry[V] | None:
         """Return the key's entry, as it is now or as it was at `revision`. If the key does not
         exist, return None, or an entry with the `default` value. Raises Compacted if the server no
@@ -216,7 +226,7 @@ class AsyncClient(Generic[V]):
 
     async def put(
         self,
-        key: Data,
+        key: StrOrBytes,
         value: V | str,
         *,
         ttl: int | None = None,
@@ -237,7 +247,7 @@ class AsyncClient(Generic[V]):
 
     async def put_many(
         self,
-        pairs: Mapping[str, V | str] | Iterable[tuple[Data, V | str]],
+        pairs: Mapping[str, V | str] | Iterable[tuple[StrOrBytes, V | str]],
         *,
         lease: Lease | int | None = None,
     ) -> int:
@@ -247,24 +257,26 @@ class AsyncClient(Generic[V]):
         The keys are written in several batches. If the call fails, some of them may have been
         written.
         """
-        batches = Batches(self._view, pairs, lease)
-        while await self._transport.run(batches.next()):
+        writer = BatchWriter(self._view, pairs, lease)
+        while await self._transport.run(writer.write_batch()):
             pass
-        return batches.written
+        return writer.written
 
     @overload
-    async def delete(self, key: Data, *, retry: bool = False) -> int: ...
+    async def delete(self, key: StrOrBytes, *, retry: bool = False) -> int: ...
     @overload
-    async def delete(self, *, prefix: Data, retry: bool = False) -> int: ...
+    async def delete(self, *, prefix: StrOrBytes, retry: bool = False) -> int: ...
     @overload
-    async def delete(self, *, start: Data, end: Data | None, retry: bool = False) -> int: ...
+    async def delete(
+        self, *, start: StrOrBytes, end: StrOrBytes | None, retry: bool = False
+    ) -> int: ...
     async def delete(
         self,
-        key: Data | None = None,
+        key: StrOrBytes | None = None,
         *,
-        prefix: Data | None = None,
-        start: Data | None = None,
-        end: Data | Missing | None = MISSING,
+        prefix: StrOrBytes | None = None,
+        start: StrOrBytes | None = None,
+        end: StrOrBytes | MissingType | None = MISSING,
         retry: bool = False,
     ) -> int:
         """Delete a key, all keys with a `prefix`, or the keys from `start` up to `end`. Return how
@@ -273,16 +285,18 @@ class AsyncClient(Generic[V]):
         An empty prefix raises ValueError. To delete all keys, pass ``start="", end=None``. `retry`
         works as in `put`. Keys deleted by an attempt whose response was lost are not counted.
         """
-        span = keys.deletable(self._view.space, key=key, prefix=prefix, start=start, end=end)
-        request = pb.DeleteRangeRequest(key=span[0], range_end=span[1])
-        method = DELETE_AGAIN if retry else DELETE
-        return (await self._transport.run(self._view.ask(method, request))).deleted
+        key_range = keys.resolve_delete_range(
+            self._view.namespace, key=key, prefix=prefix, start=start, end=end
+        )
+        request = pb.DeleteRangeRequest(key=key_range[0], range_end=key_range[1])
+        method = RETRYABLE_DELETE if retry else DELETE
+        return (await self._transport.run(self._view.call(method, request))).deleted
 
     @overload
     def range(
         self,
         *,
-        prefix: Data = "",
+        prefix: StrOrBytes = "",
         revision: int | None = None,
         limit: int | None = None,
         reverse: bool = False,
@@ -291,8 +305,8 @@ class AsyncClient(Generic[V]):
     def range(
         self,
         *,
-        start: Data,
-        end: Data | None,
+        start: StrOrBytes,
+        end: StrOrBytes | None,
         revision: int | None = None,
         limit: int | None = None,
         reverse: bool = False,
@@ -300,9 +314,9 @@ class AsyncClient(Generic[V]):
     def range(
         self,
         *,
-        prefix: Data | Missing = MISSING,
-        start: Data | Missing = MISSING,
-        end: Data | Missing | None = MISSING,
+        prefix: StrOrBytes | MissingType = MISSING,
+        start: StrOrBytes | MissingType = MISSING,
+        end: StrOrBytes | MissingType | None = MISSING,
         revision: int | None = None,
         limit: int | None = None,
         reverse: bool = False,
@@ -314,51 +328,55 @@ class AsyncClient(Generic[V]):
         batches. `limit` is the maximum number of entries, and `reverse` starts with the last key.
         Raises Compacted if the server no longer has the revision.
         """
-        span = self._view.space.several(prefix, start, end)
-        pages = Pages(self._view, span, revision=revision, limit=limit, reverse=reverse)
-        return self._entries(pages)
+        key_range = self._view.namespace.resolve_range_or_all(prefix, start, end)
+        paginator = RangePaginator(
+            self._view, key_range, revision=revision, limit=limit, reverse=reverse
+        )
+        return self._iter_entries(paginator)
 
-    async def _entries(self, pages: Pages) -> AsyncIterator[Entry[V]]:
-        while not pages.is_done:
-            for entry in await self._transport.run(pages.next()):
+    async def _iter_entries(self, paginator: RangePaginator) -> AsyncIterator[Entry[V]]:
+        while not paginator.is_done:
+            for entry in await self._transport.run(paginator.fetch_page()):
                 yield entry
 
     @overload
-    async def count(self, *, prefix: Data = "") -> int: ...
+    async def count(self, *, prefix: StrOrBytes = "") -> int: ...
     @overload
-    async def count(self, *, start: Data, end: Data | None) -> int: ...
+    async def count(self, *, start: StrOrBytes, end: StrOrBytes | None) -> int: ...
     async def count(
         self,
         *,
-        prefix: Data | Missing = MISSING,
-        start: Data | Missing = MISSING,
-        end: Data | Missing | None = MISSING,
+        prefix: StrOrBytes | MissingType = MISSING,
+        start: StrOrBytes | MissingType = MISSING,
+        end: StrOrBytes | MissingType | None = MISSING,
     ) -> int:
         """Return the number of keys: all of them, those with a `prefix`, or those from `start` up
         to `end`."""
-        span = self._view.space.several(prefix, start, end)
-        return (await self._counted(span)).count
+        key_range = self._view.namespace.resolve_range_or_all(prefix, start, end)
+        return (await self._count_range(key_range)).count
 
     async def revision(self) -> int:
         """Return the store's current revision. To see every change after a `range`, pass the same
         revision to `range` as ``revision=`` and to `watch` as ``after=``."""
         # Any key would do, but a user may only have access to keys in the client's namespace.
-        return (await self._counted((self._view.space.prefix or b"\0", b""))).header.revision
+        return (
+            await self._count_range((self._view.namespace.prefix or b"\0", b""))
+        ).header.revision
 
-    async def _counted(self, span: Span) -> pb.RangeResponse:
-        request = pb.RangeRequest(key=span[0], range_end=span[1], count_only=True)
-        return await self._transport.run(self._view.read(request))
+    async def _count_range(self, key_range: RequestRange) -> pb.RangeResponse:
+        request = pb.RangeRequest(key=key_range[0], range_end=key_range[1], count_only=True)
+        return await self._transport.run(self._view.read_range(request))
 
     # --- transactions ---------------------------------------------------------------------------
 
     async def commit(
         self,
-        *steps: Step[V],
-        when: Guard | Iterable[Guard] = (),
-        otherwise: Step[V] | Iterable[Step[V]] = (),
+        *ops: TxnOp[V],
+        when: TxnGuard | Iterable[TxnGuard] = (),
+        otherwise: TxnOp[V] | Iterable[TxnOp[V]] = (),
         retry: bool = False,
-    ) -> Committed[V]:
-        """Run all `steps` in one transaction if every condition in `when` is true. Otherwise, run
+    ) -> CommitResult[V]:
+        """Run all `ops` in one transaction if every condition in `when` is true. Otherwise, run
         the steps in `otherwise`.
 
         A step is a `Put`, `Get` or `Delete`. A condition is a comparison made with `Key`, an entry
@@ -367,60 +385,65 @@ class AsyncClient(Generic[V]):
         The result is true if all conditions were true. Raises Lost if the client already knows that
         a lock is lost. `retry` works as in `put`.
         """
-        method = TXN_AGAIN if retry else TXN
+        method = RETRYABLE_TXN if retry else TXN
         return await self._transport.run(
-            transactions.commit(self._view, steps, when, otherwise, method=method)
+            transactions.commit(self._view, ops, when, otherwise, method=method)
         )
 
     async def transact(
         self,
-        do: Callable[Concatenate[AsyncTransaction[V], P], Awaitable[T]],
+        func: Callable[Concatenate[AsyncTransaction[V], P], Awaitable[T]],
         /,
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> T:
-        """Call ``do(tx, *args, **kwargs)``, commit the writes that it made with `tx`, and return
+        """Call ``func(tx, *args, **kwargs)``, commit the writes that it made with `tx`, and return
         its result.
 
-        If another client has changed a key that `do` read, nothing is written, and `do` is called
+        If another client has changed a key that `func` read, nothing is written, and `func` is called
         again. It must therefore have no other side effects. Raises Busy if there is still a
         conflict when the client's timeout has passed.
         """
-        patience = Patience(self._view)
+        backoff = ConflictBackoff(self._view)
         while True:
             transaction: AsyncTransaction[V] = AsyncTransaction(self._transport, self._view)
             try:
-                result = await do(transaction, *args, **kwargs)
-                if await transaction._finish():
+                result = await func(transaction, *args, **kwargs)
+                if await transaction._try_commit():
                     return result
             except Compacted:
                 pass  # the revision that it read was compacted in the meantime
-            await self._transport.run(patience.pause())
+            await self._transport.run(backoff.wait())
 
     # --- watches and mirrors --------------------------------------------------------------------
 
     @overload
     def watch(
-        self, key: Data, *, after: int | None = None, previous: bool = False
-    ) -> AsyncWatch[Change[V]]: ...
+        self, key: StrOrBytes, *, after: int | None = None, previous: bool = False
+    ) -> AsyncWatch[WatchEvent[V]]: ...
     @overload
     def watch(
-        self, *, prefix: Data = "", after: int | None = None, previous: bool = False
-    ) -> AsyncWatch[Change[V]]: ...
+        self, *, prefix: StrOrBytes = "", after: int | None = None, previous: bool = False
+    ) -> AsyncWatch[WatchEvent[V]]: ...
     @overload
-    def watch(
-        self, *, start: Data, end: Data | None, after: int | None = None, previous: bool = False
-    ) -> AsyncWatch[Change[V]]: ...
     def watch(
         self,
-        key: Data | Missing = MISSING,
         *,
-        prefix: Data | Missing = MISSING,
-        start: Data | Missing = MISSING,
-        end: Data | Missing | None = MISSING,
+        start: StrOrBytes,
+        end: StrOrBytes | None,
         after: int | None = None,
         previous: bool = False,
-    ) -> AsyncWatch[Change[V]]:
+    ) -> AsyncWatch[WatchEvent[V]]: ...
+    def watch(
+        self,
+        key: StrOrBytes | MissingType = MISSING,
+        *,
+        prefix: StrOrBytes | MissingType = MISSING,
+        start: StrOrBytes | MissingType = MISSING,
+        end: StrOrBytes | MissingType | None = MISSING,
+        after: int | None = None,
+        previous: bool = False,
+    ) -> AsyncWatch[WatchEvent[V]]:
         """Return an iterator over the changes of a key, of all keys with a `prefix`, of the keys
         from `start` up to `end`, or of all keys.
 
@@ -428,33 +451,35 @@ class AsyncClient(Generic[V]):
         ``previous=True``, each change includes the entry before it. Iterating raises Compacted if
         the server no longer has all changes since `after`.
         """
-        from kvorum.client.aio.changes import Changes
+        from kvorum.client.aio.changes import WatchStream
         from kvorum.client.aio.watch import AsyncWatch
 
-        span = self._view.space.several(prefix, start, end, key)
+        key_range = self._view.namespace.resolve_range_or_all(prefix, start, end, key)
         return AsyncWatch(
-            Changes(self._transport, self._view, span, after=after, previous=previous)
+            WatchStream(self._transport, self._view, key_range, after=after, previous=previous)
         )
 
-    def leaders(self, name: Data) -> AsyncWatch[Entry | None]:
+    def leaders(self, name: StrOrBytes) -> AsyncWatch[Entry | None]:
         """Return an iterator over the leaders of an election. It yields the current leader's entry,
         then each new one, and None whenever there is no leader. The entry's value is what the
         leader passed to `lead`."""
-        from kvorum.client.aio.leaders import Leaders
+        from kvorum.client.aio.leaders import ElectionObserver
         from kvorum.client.aio.watch import AsyncWatch
 
-        view = self._view.changed(model=bytes)
-        return AsyncWatch(Leaders(self._transport, view, view.space.queue(name)))
+        view = self._view.replace(model=bytes)
+        return AsyncWatch(
+            ElectionObserver(self._transport, view, view.namespace.lock_queue_range(name))
+        )
 
     def mirror(
         self,
         *,
-        prefix: Data = "",
-        on_change: Callable[[Change[V]], object] | None = None,
+        prefix: StrOrBytes = "",
+        on_change: Callable[[WatchEvent[V]], object] | None = None,
         max_age: float | None = None,
         on_stale: Callable[[], object] | None = None,
         on_fresh: Callable[[], object] | None = None,
-    ) -> AsyncHeld[AsyncMirror[V]]:
+    ) -> AsyncManagedResource[AsyncMirror[V]]:
         """Keep a local copy of all keys with a `prefix`, or of all keys. It is updated
         automatically.
 
@@ -463,16 +488,16 @@ class AsyncClient(Generic[V]):
         old, and `on_fresh` when it is up to date again. These functions must return quickly, and
         must not wait for calls of this client.
         """
-        from kvorum.client.aio.copy import Copy
+        from kvorum.client.aio.copy import RangeCache
         from kvorum.client.aio.handles import AsyncMirror
-        from kvorum.client.aio.held import AsyncHeld
-        from kvorum.client.aio.mirror import Following
+        from kvorum.client.aio.held import AsyncManagedResource
+        from kvorum.client.aio.mirror import MirrorUpdater
 
-        view, span = self._view, self._view.space.span(prefix=prefix)
-        return AsyncHeld(
+        view, key_range = self._view, self._view.namespace.resolve_range(prefix=prefix)
+        return AsyncManagedResource(
             self._transport,
-            lambda transport: Following(
-                Copy(transport, view, span),
+            lambda transport: MirrorUpdater(
+                RangeCache(transport, view, key_range),
                 on_change,
                 max_age=max_age,
                 on_stale=on_stale,
@@ -484,39 +509,39 @@ class AsyncClient(Generic[V]):
     # --- leases and locks -----------------------------------------------------------------------
 
     def announce(
-        self, key: Data, value: V | str, *, ttl: int = 10
-    ) -> AsyncHeld[AsyncAnnouncement[V]]:
+        self, key: StrOrBytes, value: V | str, *, ttl: int = 10
+    ) -> AsyncManagedResource[AsyncEphemeralKey[V]]:
         """Keep a key in the store while the ``async with`` block runs.
 
         If somebody deletes the key, or its lease expires during an outage, the client writes it
         again. If the program dies, the key is deleted after `ttl` seconds. To change the value,
         call `update` on the announcement, because `put` raises Refused for this key.
         """
-        from kvorum.client.aio.handles import AsyncAnnouncement
-        from kvorum.client.aio.held import AsyncHeld
-        from kvorum.client.aio.holding import Announcing
+        from kvorum.client.aio.handles import AsyncEphemeralKey
+        from kvorum.client.aio.held import AsyncManagedResource
+        from kvorum.client.aio.holding import EphemeralKeyResource
 
-        announcing = partial(Announcing, view=self._view, key=key, value=value, ttl=ttl)
-        return AsyncHeld(self._transport, announcing, AsyncAnnouncement)
+        factory = partial(EphemeralKeyResource, view=self._view, key=key, value=value, ttl=ttl)
+        return AsyncManagedResource(self._transport, factory, AsyncEphemeralKey)
 
     def lease(
         self, *, ttl: int = 10, on_lost: Callable[[], object] | None = None
-    ) -> AsyncHeld[Lease]:
+    ) -> AsyncManagedResource[Lease]:
         """Hold a lease, which is renewed automatically, while the ``async with`` block runs. Keys
         written with ``lease=`` are deleted at the end of the block, or `ttl` seconds after the
         program dies.
 
         `on_lost` is called if the lease is lost before the end.
         """
-        from kvorum.client.aio.held import AsyncHeld, as_it_is
-        from kvorum.client.aio.holding import Holding
+        from kvorum.client.aio.held import AsyncManagedResource, identity
+        from kvorum.client.aio.holding import LeaseResource
 
-        holding = partial(Holding, view=self._view, ttl=ttl)
-        return AsyncHeld(self._transport, holding, as_it_is, on_lost)
+        factory = partial(LeaseResource, view=self._view, ttl=ttl)
+        return AsyncManagedResource(self._transport, factory, identity, on_lost)
 
     def lock(
         self,
-        name: Data,
+        name: StrOrBytes,
         *,
         ttl: int = 10,
         timeout: float | None = None,
@@ -539,15 +564,15 @@ class AsyncClient(Generic[V]):
         `etcdctl lock` uses the same keys and respects these locks. Do not create other keys that
         start with the lock's name and a slash.
         """
-        from kvorum.client.aio.holding import whoami
+        from kvorum.client.aio.holding import get_host_and_pid
 
-        return self.lead(name, value=whoami(), ttl=ttl, timeout=timeout, on_lost=on_lost)
+        return self.lead(name, value=get_host_and_pid(), ttl=ttl, timeout=timeout, on_lost=on_lost)
 
     def lead(
         self,
-        name: Data,
+        name: StrOrBytes,
         *,
-        value: Data = "",
+        value: StrOrBytes = "",
         ttl: int = 10,
         timeout: float | None = None,
         on_lost: Callable[[], object] | None = None,
@@ -559,10 +584,12 @@ class AsyncClient(Generic[V]):
         elect` uses the same keys.
         """
         from kvorum.client.aio.held import AsyncMutex
-        from kvorum.client.aio.holding import Place
+        from kvorum.client.aio.holding import LockResource
 
-        place = partial(Place, view=self._view, name=name, value=value, ttl=ttl, timeout=timeout)
-        return AsyncMutex(self._transport, place, on_lost)
+        factory = partial(
+            LockResource, view=self._view, name=name, value=value, ttl=ttl, timeout=timeout
+        )
+        return AsyncMutex(self._transport, factory, on_lost)
 
     # --- administration -------------------------------------------------------------------------
 

@@ -7,20 +7,20 @@ from contextlib import suppress
 from threading import Lock
 from typing import Any
 
-from kvorum.client.aio.changes import Changes
-from kvorum.client.aio.lasting import log, persist
+from kvorum.client.aio.changes import WatchStream
+from kvorum.client.aio.lasting import log, run_plan_with_retries
 from kvorum.client.aio.transport import Transport
-from kvorum.client.data import Change, Entry
+from kvorum.client.data import Entry, WatchEvent
 from kvorum.client.errors import Compacted
 from kvorum.client.methods import RANGE
-from kvorum.client.plans.changes import PROGRESS
-from kvorum.client.plans.keys import Pages, View
+from kvorum.client.plans.changes import PROGRESS_MARKER
+from kvorum.client.plans.keys import RangePaginator, SessionView
 from kvorum.client.session import Plan
-from kvorum.client.spaces import Span
+from kvorum.client.spaces import RequestRange
 from kvorum.common.pb import etcdserverpb as pb
 
 
-class Copy:
+class RangeCache:
     """All entries of a range of keys, moved forward one revision at a time.
 
     If the server has compacted the changes that come next, the copy reads all entries again and
@@ -28,7 +28,7 @@ class Copy:
     was read.
     """
 
-    def __init__(self, transport: Transport, view: View, span: Span) -> None:
+    def __init__(self, transport: Transport, view: SessionView, key_range: RequestRange) -> None:
         self.entries: dict[str, Entry[Any]] = {}
         self.revision = 0
         self.lock = Lock()
@@ -36,45 +36,45 @@ class Copy:
         other threads may be reading them."""
         self._transport = transport
         self.view = view
-        self._span = span
-        self._pending: deque[tuple[Change, int]] = deque()
-        self._follow()
+        self._key_range = key_range
+        self._pending: deque[tuple[WatchEvent, int]] = deque()
+        self._create_watch()
 
     async def start(self) -> None:
-        """Read all entries and start watching them. `next` applies the changes that follow."""
-        self.entries, self.revision = await self._transport.run(self._all())
-        self._follow()
-        with suppress(Compacted):  # `next` reads everything again
-            await self.changes.start()
+        """Read all entries and start watching them. `apply_next_revision` applies the changes that follow."""
+        self.entries, self.revision = await self._transport.run(self._fetch_all())
+        self._create_watch()
+        with suppress(Compacted):  # `apply_next_revision` reads everything again
+            await self.stream.start()
 
-    def _follow(self) -> None:
+    def _create_watch(self) -> None:
         """Watch for changes after the current revision of the copy."""
-        self.changes = Changes(self._transport, self.view, self._span, after=self.revision)
+        self.stream = WatchStream(self._transport, self.view, self._key_range, after=self.revision)
 
-    async def ask_newest(self) -> int:
+    async def fetch_current_revision(self) -> int:
         """Return the store's current revision, as confirmed by a majority."""
-        request = pb.RangeRequest(key=self._span[0], count_only=True)
-        answer = await self._transport.run(self.view.ask(RANGE, request))
-        return answer.header.revision
+        request = pb.RangeRequest(key=self._key_range[0], count_only=True)
+        response = await self._transport.run(self.view.call(RANGE, request))
+        return response.header.revision
 
-    async def next(self, until: float | None = None) -> list[Change]:
+    async def apply_next_revision(self, deadline: float | None = None) -> list[WatchEvent]:
         """Apply the changes of the next revision, or move to the newest revision known to have
-        none. Wait for that if necessary, even during an outage. Raises Late at the time ``until``
+        none. Wait for that if necessary, even during an outage. Raises Late at the time ``deadline``
         of the monotonic clock."""
         if not self._pending:
             try:
-                self._pending.extend(await self.changes.read(until))
+                self._pending.extend(await self.stream.read(deadline))
             except Compacted:
-                return await self._catch_up()
+                return await self._resync()
             if not self._pending:
                 return []  # this was closed
-        changes: list[Change] = []
+        changes: list[WatchEvent] = []
         while self._pending:
-            change, reached = self._pending[0]
-            if changes and (change is PROGRESS or change.revision != changes[0].revision):
+            change, position = self._pending[0]
+            if changes and (change is PROGRESS_MARKER or change.revision != changes[0].revision):
                 break
             self._pending.popleft()
-            if change is PROGRESS:
+            if change is PROGRESS_MARKER:
                 break
             changes.append(change)
         with self.lock:
@@ -83,39 +83,45 @@ class Copy:
                     self.entries.pop(change.key, None)
                 else:
                     self.entries[change.key] = change.entry
-            self.revision = changes[0].revision if changes else max(self.revision, reached)
+            self.revision = changes[0].revision if changes else max(self.revision, position)
             if not self._pending:
-                self.revision = max(self.revision, self.changes.known)
+                self.revision = max(self.revision, self.stream.received_revision)
         return changes
 
-    async def _catch_up(self) -> list[Change]:
+    async def _resync(self) -> list[WatchEvent]:
         log.warning("a mirror missed changes that were compacted, and is reading all keys again")
         before = self.entries
-        entries, revision = await persist(self._transport, self._all, "a mirror")
+        entries, revision = await run_plan_with_retries(
+            self._transport, self._fetch_all, "a mirror"
+        )
         with self.lock:
             self.entries, self.revision = entries, revision
-        self._follow()
-        return _differences(before, entries, revision)
+        self._create_watch()
+        return _diff_entries(before, entries, revision)
 
-    def _all(self) -> Plan[tuple[dict[str, Entry[Any]], int]]:
+    def _fetch_all(self) -> Plan[tuple[dict[str, Entry[Any]], int]]:
         while True:
-            pages = Pages(self.view, self._span, revision=None, limit=None, reverse=False)
+            paginator = RangePaginator(
+                self.view, self._key_range, revision=None, limit=None, reverse=False
+            )
             entries: dict[str, Entry[Any]] = {}
             try:
-                while not pages.is_done:
-                    entries.update((entry.key, entry) for entry in (yield from pages.next()))
+                while not paginator.is_done:
+                    entries.update(
+                        (entry.key, entry) for entry in (yield from paginator.fetch_page())
+                    )
             except Compacted:
                 continue  # reading took longer than the history is kept: try a newer revision
-            return entries, pages.revision
+            return entries, paginator.revision
 
 
-def _differences(
+def _diff_entries(
     before: dict[str, Entry[Any]], after: dict[str, Entry[Any]], revision: int
-) -> list[Change]:
-    gone = [Change(key, revision, None, None) for key in before if key not in after]
+) -> list[WatchEvent]:
+    deleted = [WatchEvent(key, revision, None, None) for key in before if key not in after]
     written = [
-        Change(key, entry.mod_revision, entry, None)
+        WatchEvent(key, entry.mod_revision, entry, None)
         for key, entry in after.items()
-        if (known := before.get(key)) is None or known.mod_revision != entry.mod_revision
+        if (old := before.get(key)) is None or old.mod_revision != entry.mod_revision
     ]
-    return gone + written
+    return deleted + written

@@ -8,22 +8,22 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
-from kvorum.client.aio.background import Background, Body
-from kvorum.client.aio.keeping import Kept, Thing, current_task_or_thread
+from kvorum.client.aio.background import BackgroundRunner, LeaseLossScope
+from kvorum.client.aio.keeping import Resource, ResourceHandle, current_task_or_thread
 from kvorum.client.aio.transport import Transport
-from kvorum.client.arguments import function, seconds
-from kvorum.client.errors import Busy
+from kvorum.client.arguments import check_callback, check_seconds
+from kvorum.client.errors import WaitTimeout
 from kvorum.client.lease import Lock
-from kvorum.client.plans.keys import contenders
+from kvorum.client.plans.keys import list_contenders
 
 if TYPE_CHECKING:
-    from kvorum.client.aio.holding import Place
+    from kvorum.client.aio.holding import LockResource
 
 R = TypeVar("R")
 T = TypeVar("T")
 
 
-class AsyncHeld(AbstractAsyncContextManager[R]):
+class AsyncManagedResource(AbstractAsyncContextManager[R]):
     """A lock, lease, announcement or mirror that you can hold: in an ``async with`` block, or from
     `acquire` to `release`.
 
@@ -39,27 +39,29 @@ class AsyncHeld(AbstractAsyncContextManager[R]):
     def __init__(
         self,
         transport: Transport,
-        make: Callable[[Any], Thing[T]],
-        give: Callable[[T, Background], R],
+        factory: Callable[[Any], Resource[T]],
+        wrap: Callable[[T, BackgroundRunner], R],
         on_lost: Callable[[], object] | None = None,
     ) -> None:
         self._transport = transport
-        self._make = make
-        self._give: Callable[[Any, Background], R] = give
+        self._factory = factory
+        self._wrap: Callable[[Any, BackgroundRunner], R] = wrap
         self._on_lost = on_lost
-        function("on_lost", on_lost)
-        self._held: list[tuple[object, Kept[Any], Background, Body]] = []
+        check_callback("on_lost", on_lost)
+        self._acquisitions: list[
+            tuple[object, ResourceHandle[Any], BackgroundRunner, LeaseLossScope]
+        ] = []
         """What is held at the moment: the owner, and the objects that belong to it."""
 
     async def acquire(self) -> R:
         """Acquire it, and hold it until you call `release` or close the client. If it is lost, the
         running code is not cancelled."""
-        return await self._acquire(self._make)
+        return await self._acquire(self._factory)
 
-    async def _acquire(self, make: Callable[[Any], Thing[Any]]) -> R:
-        taken = await self._take(Body(self._on_lost), make)
+    async def _acquire(self, factory: Callable[[Any], Resource[Any]]) -> R:
+        value = await self._acquire_in_scope(LeaseLossScope(self._on_lost), factory)
         self._transport.acquired.append(self)
-        return taken
+        return value
 
     async def release(self) -> None:
         """Release it. Raises Lost if it was lost before, and RuntimeError if it is not held."""
@@ -68,61 +70,70 @@ class AsyncHeld(AbstractAsyncContextManager[R]):
         await self.__aexit__(None, None, None)
 
     async def __aenter__(self) -> R:
-        body = Body(self._on_lost)
-        await body.begin()
-        return await self._take(body, self._make)
+        scope = LeaseLossScope(self._on_lost)
+        await scope.enter()
+        return await self._acquire_in_scope(scope, self._factory)
 
-    async def _take(self, body: Body, make: Callable[[Any], Thing[Any]]) -> R:
+    async def _acquire_in_scope(
+        self, scope: LeaseLossScope, factory: Callable[[Any], Resource[Any]]
+    ) -> R:
         background = self._transport.background
-        kept = Kept(background.transport, make(background.transport))
-        held = current_task_or_thread(), kept, background, body
+        handle = ResourceHandle(background.transport, factory(background.transport))
+        acquisition = current_task_or_thread(), handle, background, scope
         try:
-            taken = await background.run(lambda: kept.enter(body.lose))
-            result = self._give(taken, background)
-            self._held.append(held)
+            value = await background.run(lambda: handle.acquire(scope.notify_lost))
+            result = self._wrap(value, background)
+            self._acquisitions.append(acquisition)
             return result
         except BaseException:
-            background.soon(kept.let_go)
+            background.call_soon(handle.release_nowait)
             with suppress(ValueError):  # an interrupt may have come before it was added
-                self._held.remove(held)
+                self._acquisitions.remove(acquisition)
             raise
 
     async def __aexit__(
         self,
-        kind: type[BaseException] | None,
+        exc_type: type[BaseException] | None,
         error: BaseException | None,
-        trace: TracebackType | None,
+        traceback: TracebackType | None,
     ) -> None:
-        if not self._held:
+        if not self._acquisitions:
             raise RuntimeError("nothing is held: call acquire() first, or use a with block")
         # Some frameworks leave a block in a different thread or task from the one that entered it.
-        own = [held for held in self._held if held[0] is current_task_or_thread()] or self._held
-        held = own[-1]
-        self._held.remove(held)
-        _, kept, background, body = held
-        if not background.is_here:
+        owned = [
+            acquisition
+            for acquisition in self._acquisitions
+            if acquisition[0] is current_task_or_thread()
+        ] or self._acquisitions
+        acquisition = owned[-1]
+        self._acquisitions.remove(acquisition)
+        _, handle, background, scope = acquisition
+        if not background.is_running:
             return  # in a fork it belongs to the parent; otherwise it was released with the client
         try:
             # The block has ended, so there is nothing left to cancel. `check` reports a loss.
-            kept.tell(None)
-            if await body.end(kind, error, trace):
-                kind = None
-            await background.run(kept.leave)
+            handle.set_on_lost(None)
+            if await scope.exit(exc_type, error, traceback):
+                exc_type = None
+            await background.run(handle.release)
         except BaseException:
-            background.soon(kept.let_go)
+            background.call_soon(handle.release_nowait)
             raise
-        if kind is None:
-            kept.check()
+        if exc_type is None:
+            handle.raise_if_lost()
 
 
-class AsyncMutex(AsyncHeld[Lock]):
+class AsyncMutex(AsyncManagedResource[Lock]):
     """A lock or an election, with the additional methods of redis-py's and kazoo's locks."""
 
     def __init__(
-        self, transport: Transport, place: partial[Place], on_lost: Callable[[], object] | None
+        self,
+        transport: Transport,
+        factory: partial[LockResource],
+        on_lost: Callable[[], object] | None,
     ) -> None:
-        super().__init__(transport, place, as_it_is, on_lost)
-        self._place = place
+        super().__init__(transport, factory, identity, on_lost)
+        self._lock_factory = factory
 
     @overload
     async def acquire(self) -> Lock: ...
@@ -140,10 +151,10 @@ class AsyncMutex(AsyncHeld[Lock]):
         """
         if blocking and blocking_timeout is None:
             return await super().acquire()
-        timeout = seconds("blocking_timeout", blocking_timeout or 0) if blocking else 0
+        timeout = check_seconds("blocking_timeout", blocking_timeout or 0) if blocking else 0
         try:
-            return await self._acquire(partial(self._place, timeout=timeout))
-        except Busy:
+            return await self._acquire(partial(self._lock_factory, timeout=timeout))
+        except WaitTimeout:
             return False
 
     async def locked(self) -> bool:
@@ -153,10 +164,10 @@ class AsyncMutex(AsyncHeld[Lock]):
     async def contenders(self) -> list[str]:
         """Return the holder, and then those that wait, in order. Each is ``"host pid"`` for a lock,
         or the candidate's value for an election."""
-        given = self._place.keywords
-        return await self._transport.run(contenders(given["view"], given["name"]))
+        kwargs = self._lock_factory.keywords
+        return await self._transport.run(list_contenders(kwargs["view"], kwargs["name"]))
 
 
-def as_it_is(taken: T, _: object) -> T:
+def identity(value: T, _: object) -> T:
     """Return the lease or lock itself, because programs use these directly."""
-    return taken
+    return value

@@ -1,8 +1,8 @@
 """Owns everything that a client holds: leases, locks, announcements and mirrors.
 
 Each of them lives in its own task, from before it is acquired until it is released. The program has
-a `Kept` object for it. An exception, a cancellation or an interrupt can stop the program's code at
-any point. If that code lets go, or nothing refers to the `Kept` object any more, the task releases
+a `ResourceHandle` object for it. An exception, a cancellation or an interrupt can stop the program's code at
+any point. If that code lets go, or nothing refers to the `ResourceHandle` object any more, the task releases
 what it held. It also does so when the client is closed, and when the event loop cancels the
 remaining tasks at the end of the program.
 """
@@ -18,19 +18,19 @@ from contextlib import suppress
 from typing import Final, Generic, TypeVar
 
 from kvorum.client.aio.lasting import log
-from kvorum.client.aio.transport import Transport, settled
-from kvorum.client.errors import Lost, Unavailable
+from kvorum.client.aio.transport import Transport, wait_deferring_cancellation
+from kvorum.client.errors import LeaseLost, Unavailable
 
 T = TypeVar("T")
 R = TypeVar("R")
 
-LOOK: Final = 1.0
+OWNER_POLL_SECONDS: Final = 1.0
 """Seconds between checks whether the program still refers to what is held."""
-FAREWELL: Final = 2.0
+RELEASE_TIMEOUT_SECONDS: Final = 2.0
 """Seconds that a release may take. After that, a lease is left to expire."""
 
 
-class Thing(Generic[T]):
+class Resource(Generic[T]):
     """Something that can be held."""
 
     is_lost = False
@@ -38,62 +38,64 @@ class Thing(Generic[T]):
     on_lost: Callable[[], object] | None = None
     """Called once in the event loop when it is lost."""
 
-    async def take(self) -> T:
+    async def acquire(self) -> T:
         """Acquire it, and return what the program receives."""
         raise NotImplementedError
 
     async def close(self) -> None:
-        """Release everything that was acquired, even if `take` was interrupted. Can be called more
+        """Release everything that was acquired, even if `acquire` was interrupted. Can be called more
         than once."""
         raise NotImplementedError
 
 
-class Kept(Generic[T]):
-    """The program's reference to a `Thing` that is held."""
+class ResourceHandle(Generic[T]):
+    """The program's reference to a `Resource` that is held."""
 
-    def __init__(self, transport: Transport, thing: Thing[T]) -> None:
+    def __init__(self, transport: Transport, resource: Resource[T]) -> None:
         self._transport = transport
-        self._thing = thing
-        self._living: asyncio.Task[None] | None = None
+        self._resource = resource
+        self._task: asyncio.Task[None] | None = None
 
-    async def enter(self, on_lost: Callable[[], object]) -> T:
+    async def acquire(self, on_lost: Callable[[], object]) -> T:
         """Acquire it, and call ``on_lost`` if it is lost later. If this fails or is cancelled,
         everything is released first."""
-        taken: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        self._living = self._transport.keep(_live(weakref.ref(self), self._thing, taken))
+        acquired: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._task = self._transport.start_task(
+            _run_lifecycle(weakref.ref(self), self._resource, acquired)
+        )
         try:
-            await asyncio.wait((taken, self._living), return_when=asyncio.FIRST_COMPLETED)
-            if not taken.done():
+            await asyncio.wait((acquired, self._task), return_when=asyncio.FIRST_COMPLETED)
+            if not acquired.done():
                 raise RuntimeError("the client was closed in the meantime")
-            result = taken.result()
-            self.tell(on_lost)
+            result = acquired.result()
+            self.set_on_lost(on_lost)
             return result
         except BaseException:
-            await self.leave()
+            await self.release()
             raise
 
-    def let_go(self) -> None:
+    def release_nowait(self) -> None:
         """Release it without waiting."""
-        if self._living is not None:
-            self._living.cancel()
+        if self._task is not None:
+            self._task.cancel()
 
-    async def leave(self) -> None:
+    async def release(self) -> None:
         """Release what is held, and wait until that is done. If the task is cancelled meanwhile,
         raise CancelledError afterwards."""
-        self.let_go()
-        if self._living is not None:
-            await settled([self._living])
+        self.release_nowait()
+        if self._task is not None:
+            await wait_deferring_cancellation([self._task])
 
-    def tell(self, on_lost: Callable[[], object] | None) -> None:
+    def set_on_lost(self, on_lost: Callable[[], object] | None) -> None:
         """Call this function if it is lost, or now if it is lost already."""
-        self._thing.on_lost = on_lost
-        if on_lost is not None and self._thing.is_lost:
+        self._resource.on_lost = on_lost
+        if on_lost is not None and self._resource.is_lost:
             on_lost()
 
-    def check(self) -> None:
+    def raise_if_lost(self) -> None:
         """Raise Lost if it was lost before it was released."""
-        if self._thing.is_lost:
-            raise Lost(f"{self._thing} was lost before it was released")
+        if self._resource.is_lost:
+            raise LeaseLost(f"{self._resource} was lost before it was released")
 
 
 def current_task_or_thread() -> object:
@@ -104,42 +106,44 @@ def current_task_or_thread() -> object:
     return threading.current_thread()
 
 
-async def _live(owner: weakref.ref[Kept[T]], thing: Thing[T], taken: asyncio.Future[T]) -> None:
-    process = os.getpid()
+async def _run_lifecycle(
+    owner: weakref.ref[ResourceHandle[T]], resource: Resource[T], acquired: asyncio.Future[T]
+) -> None:
+    pid = os.getpid()
     try:
         with suppress(asyncio.CancelledError):
-            taken.set_result(await thing.take())
+            acquired.set_result(await resource.acquire())
             while owner() is not None:  # noqa: ASYNC110 - garbage collection sets no event
-                await asyncio.sleep(LOOK)
+                await asyncio.sleep(OWNER_POLL_SECONDS)
     except Exception as error:
-        taken.set_exception(error)
-        taken.exception()  # marks the error as seen, in case nothing is waiting for it any more
+        acquired.set_exception(error)
+        acquired.exception()  # marks the error as seen, in case nothing is waiting for it any more
     finally:
-        if os.getpid() == process:  # in a fork, the copied loop may end, which cancels all tasks
-            await _given_back(thing)
+        if os.getpid() == pid:  # in a fork, the copied loop may end, which cancels all tasks
+            await _release_with_timeout(resource)
 
 
-async def _given_back(thing: Thing[T]) -> None:
+async def _release_with_timeout(resource: Resource[T]) -> None:
     """Release it completely, even if this is cancelled repeatedly, but within a time limit."""
     loop = asyncio.get_running_loop()
-    until = loop.time() + FAREWELL
-    closing: asyncio.Task[None] | None = None
-    while (left := until - loop.time()) > 0:
-        if closing is None or closing.done():  # when a loop ends, it cancels every task once
-            closing = loop.create_task(_closed(thing))
+    deadline = loop.time() + RELEASE_TIMEOUT_SECONDS
+    close_task: asyncio.Task[None] | None = None
+    while (remaining := deadline - loop.time()) > 0:
+        if close_task is None or close_task.done():  # when a loop ends, it cancels every task once
+            close_task = loop.create_task(_close_and_log_errors(resource))
         with suppress(asyncio.CancelledError):
-            await asyncio.wait((closing,), timeout=left)
-        if closing.done() and not closing.cancelled() and closing.exception() is None:
+            await asyncio.wait((close_task,), timeout=remaining)
+        if close_task.done() and not close_task.cancelled() and close_task.exception() is None:
             return
-    if closing is not None:
-        closing.cancel()
-    log.warning("%s could not be released in time, and is left to expire", thing)
+    if close_task is not None:
+        close_task.cancel()
+    log.warning("%s could not be released in time, and is left to expire", resource)
 
 
-async def _closed(thing: Thing[T]) -> None:
+async def _close_and_log_errors(resource: Resource[T]) -> None:
     try:
-        await thing.close()
+        await resource.close()
     except Unavailable as error:
-        log.warning("%s could not be released, and is left to expire: %s", thing, error)
+        log.warning("%s could not be released, and is left to expire: %s", resource, error)
     except Exception:
-        log.exception("%s could not be released, and is left to expire", thing)
+        log.exception("%s could not be released, and is left to expire", resource)

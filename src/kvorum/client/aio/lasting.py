@@ -10,23 +10,23 @@ from typing import Any, Final, TypeVar
 
 from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import OutcomeUnknown, Unavailable
-from kvorum.client.outages import Outage
-from kvorum.client.session import QUIET
+from kvorum.client.outages import OutageBackoff
+from kvorum.client.session import SUPPRESS_TRACING
 
 log: Final = logging.getLogger("kvorum.client")
 
 T = TypeVar("T")
 
 
-def lasting(life: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+def start_background_task(coro: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
     """Start a task that outlives whatever the program is doing now. Its calls create no tracing
     spans, which would otherwise become part of the current trace."""
     context = copy_context()
-    context.run(QUIET.set, True)
-    return asyncio.create_task(life, context=context)
+    context.run(SUPPRESS_TRACING.set, True)
+    return asyncio.create_task(coro, context=context)
 
 
-async def ended(tasks: list[asyncio.Task[None]]) -> None:
+async def cancel_and_wait(tasks: list[asyncio.Task[None]]) -> None:
     """Cancel tasks and wait until they have ended, except for the current task."""
     others = [task for task in tasks if task is not asyncio.current_task()]
     for task in others:
@@ -35,19 +35,21 @@ async def ended(tasks: list[asyncio.Task[None]]) -> None:
         await asyncio.wait(others)
 
 
-async def persist(transport: Transport, make: Any, what: str) -> Any:
-    """Run the plan that ``make`` returns, and retry it until a server responds. Only for plans that
+async def run_plan_with_retries(transport: Transport, make_plan: Any, description: str) -> Any:
+    """Run the plan that ``make_plan`` returns, and retry it until a server responds. Only for plans that
     can safely be run twice."""
-    return await outlast(lambda: transport.run(make()), Outage(what))
+    return await retry_while_unavailable(
+        lambda: transport.run(make_plan()), OutageBackoff(description)
+    )
 
 
-async def outlast(attempt: Callable[[], Awaitable[T]], outage: Outage) -> T:
+async def retry_while_unavailable(attempt: Callable[[], Awaitable[T]], backoff: OutageBackoff) -> T:
     """Repeat an attempt until a server responds, or until the time for the outage is up."""
     while True:
         try:
             result = await attempt()
         except (Unavailable, OutcomeUnknown) as error:
-            await asyncio.sleep(outage.pause(error))
+            await asyncio.sleep(backoff.next_delay(error))
         else:
-            outage.end()
+            backoff.reset()
             return result

@@ -2,42 +2,42 @@
 
 from __future__ import annotations
 
-from kvorum.client.aio.copy import Copy
+from kvorum.client.aio.copy import RangeCache
 from kvorum.client.aio.transport import Transport
 from kvorum.client.data import Entry
-from kvorum.client.plans.changes import PROGRESS, Batch
-from kvorum.client.plans.keys import View
-from kvorum.client.spaces import Span
+from kvorum.client.plans.changes import PROGRESS_MARKER, WatchBatch
+from kvorum.client.plans.keys import SessionView
+from kvorum.client.spaces import RequestRange
 
 
-class Leaders:
+class ElectionObserver:
     """Yields the leader's entry after each change. The leader is the candidate whose key is the
     oldest."""
 
-    def __init__(self, transport: Transport, view: View, span: Span) -> None:
-        self._copy = Copy(transport, view, span)
-        self._told: Entry | None = None
-        self.is_first = True
+    def __init__(self, transport: Transport, view: SessionView, key_range: RequestRange) -> None:
+        self._cache = RangeCache(transport, view, key_range)
+        self._last_reported: Entry | None = None
+        self.force_report = True
         """Whether to report the leader even if it has not changed."""
 
     async def start(self) -> int:
-        await self._copy.start()
+        await self._cache.start()
         return 0
 
-    async def read(self, until: float | None) -> Batch[Entry | None]:
-        if not self.is_first:
-            await self._copy.next(until)
+    async def read(self, deadline: float | None) -> WatchBatch[Entry | None]:
+        if not self.force_report:
+            await self._cache.apply_next_revision(deadline)
         leader = min(
-            self._copy.entries.values(), key=lambda entry: entry.create_revision, default=None
+            self._cache.entries.values(), key=lambda entry: entry.create_revision, default=None
         )
-        if leader == self._told and not self.is_first:
-            return [(PROGRESS, self._copy.revision)]
-        self.is_first = False
-        self._told = leader
-        return [(leader, self._copy.revision)]
+        if leader == self._last_reported and not self.force_report:
+            return [(PROGRESS_MARKER, self._cache.revision)]
+        self.force_report = False
+        self._last_reported = leader
+        return [(leader, self._cache.revision)]
 
-    def again(self, position: int) -> None:
+    def resume_after(self, position: int) -> None:
         """Do nothing: no change is lost if `read` is cancelled."""
 
     def close(self) -> None:
-        self._copy.changes.close()
+        self._cache.stream.close()

@@ -8,47 +8,55 @@ from contextlib import suppress
 from time import monotonic
 from typing import Final
 
-from kvorum.client.session import Late
+from kvorum.client.session import DeadlineExceeded
 from kvorum.common.errors import Code
-from kvorum.common.h2.client.calls import StreamCall as Call
+from kvorum.common.h2.client.calls import StreamCall as StreamHandle
 from kvorum.common.h2.core.status import RpcError
 
-__all__ = ["SURVIVES", "Call", "Flag", "forget", "interrupt", "read", "set_within"]
+__all__ = [
+    "READABLE_AFTER_INTERRUPT",
+    "Call",
+    "Flag",
+    "cancel_orphaned_call",
+    "interrupt_read",
+    "read_message",
+    "wait_for_flag",
+]
 
-SURVIVES: Final[bool] = True
-"""Whether a call can still be read after a `read` was cancelled."""
+READABLE_AFTER_INTERRUPT: Final[bool] = True
+"""Whether a call can still be read after a `read_message` was cancelled."""
 
 
-async def read(call: Call, until: float | None) -> bytes:
-    """Return the next message. Raises Late at the time ``until`` of the monotonic clock, and
+async def read_message(call: StreamHandle, deadline: float | None) -> bytes:
+    """Return the next message. Raises Late at the time ``deadline`` of the monotonic clock, and
     RpcError when the call has ended."""
-    if until is None:
+    if deadline is None:
         message = await call.recv()
     else:
         try:
-            async with asyncio.timeout(max(until - monotonic(), 0)):
+            async with asyncio.timeout(max(deadline - monotonic(), 0)):
                 message = await call.recv()
         except TimeoutError:
-            raise Late from None
+            raise DeadlineExceeded from None
     if message is None:
         raise RpcError(Code.UNAVAILABLE, "the server ended the call")
     return message
 
 
-interrupt = Call.cancel
-"""End the call for a task that is waiting in `read`."""
+interrupt_read = StreamHandle.cancel
+"""End the call for a task that is waiting in `read_message`."""
 
 
-def forget(call: Call) -> None:
+def cancel_orphaned_call(call: StreamHandle) -> None:
     """End a call that nothing refers to any more."""
     with suppress(RuntimeError):  # without a running loop, its connections are closed already
         asyncio.get_running_loop()
         call.cancel()
 
 
-async def set_within(flag: Flag, seconds: float) -> bool:
+async def wait_for_flag(flag: Flag, timeout: float) -> bool:
     """Wait up to this many seconds for the flag, and return whether it is set."""
     with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
+        async with asyncio.timeout(timeout):
             await flag.wait()
     return flag.is_set()

@@ -8,9 +8,9 @@ from collections.abc import Coroutine, Iterable
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
-from kvorum.client.aio.background import Background
+from kvorum.client.aio.background import BackgroundRunner
 from kvorum.client.methods import TXN
-from kvorum.client.session import GOES_ON, Plan, Send, Session, forgotten
+from kvorum.client.session import KEEP_STREAM_OPEN, Plan, SendStep, Session, format_unclosed_warning
 from kvorum.common.errors import Code
 from kvorum.common.h2.client.calls import StreamCall, UnaryCall
 from kvorum.common.h2.client.channel import Channel
@@ -19,11 +19,11 @@ from kvorum.common.net.urls import URL
 
 T = TypeVar("T")
 
-_LAST_ANSWERS: Final = 1.0
+_TXN_DRAIN_TIMEOUT_SECONDS: Final = 1.0
 """Seconds that `Transport.close` waits for transactions whose callers were cancelled."""
 
 
-async def settled(tasks: Iterable[asyncio.Task[Any]]) -> None:
+async def wait_deferring_cancellation(tasks: Iterable[asyncio.Task[Any]]) -> None:
     """Wait for tasks that will end soon. If this is cancelled, raise that afterwards."""
     cancelled: asyncio.CancelledError | None = None
     while running := [task for task in tasks if not task.done()]:
@@ -46,8 +46,8 @@ class Transport:
         self.acquired: list[object] = []
         """What the program holds through `acquire`, possibly without keeping a reference. Anything
         without a reference is released (see `aio.keeping`)."""
-        self._kept: set[asyncio.Task[None]] = set()
-        self._unanswered: set[asyncio.Future[bytes]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._pending_txns: set[asyncio.Future[bytes]] = set()
         self._closing = False
         self._channels: dict[URL, Channel] = {}
         self._closed = False
@@ -56,26 +56,28 @@ class Transport:
         """Return the plan's result. If this is cancelled, requests that were already sent may still
         take effect."""
         if self._loop is not asyncio.get_running_loop():
-            self._take_loop()
+            self._bind_loop()
         try:
             step = next(plan)
             while True:
-                if type(step) is Send:
+                if type(step) is SendStep:
                     url = step.endpoint.url
-                    channel = self._channels.get(url) or self._open(url)
+                    channel = self._channels.get(url) or self._open_channel(url)
                     call: UnaryCall | None = None
                     try:
-                        if step.answers != 1:
-                            answer = await _stream(channel, step)
+                        if step.response_count != 1:
+                            response = await _call_streaming(channel, step)
                         else:
-                            what = step.path, step.message, step.timeout, step.metadata
+                            args = step.path, step.message, step.timeout, step.metadata
                             # The fast path for most calls: no coroutine, and nothing to wait for
                             # but the response.
-                            call = channel.begin(*what) or await channel.begun(*what)
+                            call = channel.try_start_unary(*args) or await channel.start_unary(
+                                *args
+                            )
                             if step.path == TXN.path:
-                                answer = await self._to_its_end(call.future)
+                                response = await self._await_shielded(call.future)
                             else:
-                                answer = await call.future
+                                response = await call.future
                     except RpcError as error:
                         step = plan.throw(error)
                     except asyncio.CancelledError:
@@ -83,107 +85,113 @@ class Transport:
                             call.rpc.cancel()
                         raise
                     else:
-                        step = plan.send(answer)
+                        step = plan.send(response)
                 else:
                     await asyncio.sleep(step.seconds)  # type: ignore[union-attr]
                     step = plan.send(None)
-        except StopIteration as end:
-            return end.value  # type: ignore[no-any-return]
+        except StopIteration as stop:
+            return stop.value  # type: ignore[no-any-return]
 
-    async def _to_its_end(self, answer: asyncio.Future[bytes]) -> bytes:
+    async def _await_shielded(self, response: asyncio.Future[bytes]) -> bytes:
         """Return the response to a transaction. etcd before 3.5.6 crashes if a read-only
         transaction is cancelled, or its connection closed (etcd#14110). So the call continues if
         this is cancelled, and `close` waits for it."""
-        self._unanswered.add(answer)
-        answer.add_done_callback(self._unanswered.discard)
-        return await asyncio.shield(answer)
+        self._pending_txns.add(response)
+        response.add_done_callback(self._pending_txns.discard)
+        return await asyncio.shield(response)
 
-    def _take_loop(self) -> None:
+    def _bind_loop(self) -> None:
         if self._closed:
             raise RuntimeError("the client is closed")
         if self._loop is not None:
-            text = "an AsyncClient belongs to the event loop that first used it: create another one"
-            raise RuntimeError(text)
+            message = (
+                "an AsyncClient belongs to the event loop that first used it: create another one"
+            )
+            raise RuntimeError(message)
         self._loop = asyncio.get_running_loop()
 
-    def _open(self, url: URL) -> Channel:
+    def _open_channel(self, url: URL) -> Channel:
         if self._closed:
             raise RuntimeError("the client is closed")
         session, settings = self.session, self.session.settings
         channel = self._channels[url] = Channel(
-            url, settings.credentials, session.limits, connect_timeout=settings.connect_time
+            url, settings.credentials, session.limits, connect_timeout=settings.connect_timeout
         )
         return channel
 
     @property
-    def background(self) -> Background:
+    def background(self) -> BackgroundRunner:
         """Runs the tasks for everything that is held."""
-        return Background(self)
+        return BackgroundRunner(self)
 
-    def keep(self, life: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def start_task(self, coro: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start a task that runs until it is cancelled, at the latest when this is closed."""
         if self._closing:
-            life.close()  # otherwise, Python warns about a coroutine that was never awaited
+            coro.close()  # otherwise, Python warns about a coroutine that was never awaited
             raise RuntimeError("the client is closed")
-        task = asyncio.create_task(life)
-        self._kept.add(task)
-        task.add_done_callback(self._kept.discard)
+        task = asyncio.create_task(coro)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
         return task
 
     async def close(self) -> None:
         """Stop all tasks, then close all connections and end the calls that are still running."""
         self._closing = True
         # Releasing what is held takes requests, which need the connections.
-        kept = list(self._kept)
-        for task in kept:
+        tasks = list(self._tasks)
+        for task in tasks:
             task.cancel()
         try:
-            await settled(kept)
-            if self._unanswered:
-                await asyncio.wait(self._unanswered, timeout=_LAST_ANSWERS)
+            await wait_deferring_cancellation(tasks)
+            if self._pending_txns:
+                await asyncio.wait(self._pending_txns, timeout=_TXN_DRAIN_TIMEOUT_SECONDS)
         finally:
             self._closed = True
             self._loop = None
             channels, self._channels = self._channels, {}
-            await _closed(channels)
+            await _close_channels(channels)
 
     def __del__(self) -> None:
         loop = self._loop
         if loop is None or not self._channels:
             return
-        warnings.warn(forgotten(self.session), ResourceWarning, stacklevel=2, source=self)
+        warnings.warn(
+            format_unclosed_warning(self.session), ResourceWarning, stacklevel=2, source=self
+        )
         channels, self._channels = self._channels, {}
         # The garbage collector may call this in any thread.
         with suppress(RuntimeError):  # the loop has ended, and its connections with it
-            loop.call_soon_threadsafe(lambda: loop.create_task(_closed(channels)))
+            loop.call_soon_threadsafe(lambda: loop.create_task(_close_channels(channels)))
 
 
-async def _closed(channels: dict[URL, Channel]) -> None:
+async def _close_channels(channels: dict[URL, Channel]) -> None:
     for channel in channels.values():
         await channel.close()
 
 
-async def _stream(channel: Channel, send: Send) -> Any:
+async def _call_streaming(channel: Channel, step: SendStep) -> Any:
     try:
-        async with asyncio.timeout(send.timeout):
-            return await _answers(await channel.stream(send.path, send.metadata), send)
+        async with asyncio.timeout(step.timeout):
+            return await _send_and_receive(
+                await channel.open_stream(step.path, step.metadata), step
+            )
     except TimeoutError:
         raise RpcError(Code.DEADLINE_EXCEEDED, "no response in time") from None
 
 
-async def _answers(call: StreamCall, send: Send) -> Any:
+async def _send_and_receive(call: StreamCall, step: SendStep) -> Any:
     try:
-        await call.send(send.message)
-        if send.ends:
-            await call.end()
-        for _ in range(max(send.answers, 1)):
+        await call.send(step.message)
+        if step.half_close:
+            await call.close_send()
+        for _ in range(max(step.response_count, 1)):
             raw = await call.recv()
             if raw is None:
                 raise RpcError(Code.UNAVAILABLE, "the server ended the call")
     except BaseException:
         call.cancel()
         raise
-    if send.answers == GOES_ON:
+    if step.response_count == KEEP_STREAM_OPEN:
         return call, raw
     call.cancel()
     return raw

@@ -7,24 +7,24 @@ from collections.abc import AsyncIterator
 from time import monotonic
 from typing import Any, Generic, Protocol, Self, TypeVar
 
-from kvorum.client.arguments import seconds
-from kvorum.client.plans.changes import PROGRESS, Batch
-from kvorum.client.session import Late
+from kvorum.client.arguments import check_seconds
+from kvorum.client.plans.changes import PROGRESS_MARKER, WatchBatch
+from kvorum.client.session import DeadlineExceeded
 
 T_co = TypeVar("T_co", covariant=True)
 
 
-class Feed(Protocol):
+class WatchSource(Protocol):
     """The source of a watch's items."""
 
     async def start(self) -> int:
         """Connect to a server within the client's timeout. Return the position at which the items
         start."""
 
-    async def read(self, until: float | None) -> Batch[Any]:
+    async def read(self, deadline: float | None) -> WatchBatch[Any]:
         """Return the items that have arrived, or nothing if this is closed. Raises Late."""
 
-    def again(self, position: int) -> None:
+    def resume_after(self, position: int) -> None:
         """Read the items after a position again, because an exception interrupted `read` and may
         have lost them."""
 
@@ -40,8 +40,8 @@ class AsyncWatch(AsyncIterator[T_co], Generic[T_co]):
     line. Without the block, the watch starts when you ask for the first item.
     """
 
-    def __init__(self, feed: Feed) -> None:
-        self._feed = feed
+    def __init__(self, source: WatchSource) -> None:
+        self._source = source
         self._ready: deque[tuple[Any, int]] = deque()
         self._last: tuple[Any, int] = (None, 0)
         """The last item that was returned, and the position reached with it. The item may still be
@@ -62,53 +62,53 @@ class AsyncWatch(AsyncIterator[T_co], Generic[T_co]):
         return f"<{type(self).__name__}, {state}, up to revision {self.revision}>"
 
     async def __anext__(self) -> T_co:
-        return await self._next(None)
+        return await self._next_item(None)
 
     async def wait(self, timeout: float) -> T_co:  # noqa: ASYNC109
         """Return the next item. Raises TimeoutError if there is none within `timeout` seconds. You
         can then try again without missing anything."""
         try:
-            return await self._next(monotonic() + seconds("timeout", timeout))
-        except Late:
+            return await self._next_item(monotonic() + check_seconds("timeout", timeout))
+        except DeadlineExceeded:
             raise TimeoutError(f"no change within {timeout} seconds") from None
         except StopAsyncIteration:
             raise RuntimeError("the watch is closed") from None
 
-    async def _next(self, until: float | None) -> T_co:
+    async def _next_item(self, deadline: float | None) -> T_co:
         if not self._started:
             await self._start()
         while not self._closed:
             if not self._ready:
-                await self._read(until)
+                await self._read_batch(deadline)
             elif self._ready[0] is self._last:
                 self._ready.popleft()
             else:
                 self._last = item = self._ready[0]
-                if item[0] is not PROGRESS:
+                if item[0] is not PROGRESS_MARKER:
                     return item[0]  # type: ignore[no-any-return]
         raise StopAsyncIteration
 
-    async def _read(self, until: float | None) -> None:
+    async def _read_batch(self, deadline: float | None) -> None:
         # Still set: an exception interrupted the last `read`, and its items may be lost.
         if self._reading:
-            self._feed.again(self._last[1])
+            self._source.resume_after(self._last[1])
         self._reading = True
         try:
-            self._ready.extend(await self._feed.read(until))
-        except Late:
+            self._ready.extend(await self._source.read(deadline))
+        except DeadlineExceeded:
             self._reading = False
             raise
         self._reading = False
 
     async def _start(self) -> None:
         if not (self._started or self._closed):
-            self._last = (None, await self._feed.start())
+            self._last = (None, await self._source.start())
         self._started = True
 
     async def close(self) -> None:
         """Stop the watch. A loop that is waiting for the next item ends without an error."""
         self._closed = True
-        self._feed.close()
+        self._source.close()
 
     async def __aenter__(self) -> Self:
         await self._start()

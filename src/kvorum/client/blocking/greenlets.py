@@ -15,15 +15,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final, TypeAlias
 
-_Running: TypeAlias = tuple[asyncio.AbstractEventLoop | None, "asyncio.Task[Any] | None"]
-_ATTRIBUTE: Final = "_kvorum_running"
-"""Set on each greenlet of a client, to the `_Running` that is not in effect: the greenlet's own
+_AsyncioState: TypeAlias = tuple[asyncio.AbstractEventLoop | None, "asyncio.Task[Any] | None"]
+_STATE_ATTRIBUTE: Final = "_kvorum_running"
+"""Set on each greenlet of a client, to the `_AsyncioState` that is not in effect: the greenlet's own
 while it is suspended, and that of the rest of the thread while it runs."""
-_traced: Final[set[object]] = set()
+_traced_main_greenlets: Final[set[object]] = set()
 """The main greenlet of each thread in which switches are traced."""
 
 
-def are_threads() -> bool:
+def is_threading_patched() -> bool:
     """Whether gevent has replaced threads with greenlets."""
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and monkey.is_module_patched("threading")
@@ -31,62 +31,62 @@ def are_threads() -> bool:
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
     """Return a loop that does nothing in a forked child."""
-    process = os.getpid()
+    pid = os.getpid()
 
     # Defined here because gevent may replace the base class after this module was imported.
-    class Selector(selectors.DefaultSelector):
+    class ForkSafeSelector(selectors.DefaultSelector):
         def select(self, timeout: float | None = None) -> list[Any]:
-            ready = super().select(timeout) if os.getpid() == process else []
-            while os.getpid() != process:
-                sys.modules["gevent"].get_hub().switch()  # nothing switches back
+            ready = super().select(timeout) if os.getpid() == pid else []
+            while os.getpid() != pid:
+                sys.modules["gevent"].get_hub().set_config()  # nothing switches back
             return ready
 
-    return asyncio.SelectorEventLoop(Selector())
+    return asyncio.SelectorEventLoop(ForkSafeSelector())
 
 
-def isolate() -> None:
+def isolate_asyncio_state() -> None:
     """Give the current greenlet its own running loop and current task, as a thread has."""
     greenlet = sys.modules["greenlet"]
     main = current = greenlet.getcurrent()
     while main.parent is not None:
         main = main.parent
-    setattr(current, _ATTRIBUTE, _replace((None, None)))
-    if main in _traced:
+    setattr(current, _STATE_ATTRIBUTE, _swap_asyncio_state((None, None)))
+    if main in _traced_main_greenlets:
         return
-    _traced.add(main)
-    previous = greenlet.gettrace()
+    _traced_main_greenlets.add(main)
+    previous_trace = greenlet.gettrace()
 
-    def trace(event: str, origin_and_target: tuple[object, object]) -> None:
-        for one in origin_and_target:
-            if (other := getattr(one, _ATTRIBUTE, None)) is not None:
-                setattr(one, _ATTRIBUTE, _replace(other))
-        if previous is not None:
-            previous(event, origin_and_target)
+    def on_switch(event: str, origin_and_target: tuple[object, object]) -> None:
+        for switched in origin_and_target:
+            if (saved_state := getattr(switched, _STATE_ATTRIBUTE, None)) is not None:
+                setattr(switched, _STATE_ATTRIBUTE, _swap_asyncio_state(saved_state))
+        if previous_trace is not None:
+            previous_trace(event, origin_and_target)
 
-    greenlet.settrace(trace)
+    greenlet.settrace(on_switch)
 
 
 @contextmanager
-def forwarding_interrupts() -> Iterator[None]:
+def forward_interrupts() -> Iterator[None]:
     """Raise Ctrl-C, or the SystemExit of a signal handler, in the main greenlet instead. They hit
     whichever greenlet is running, and would only end the client's."""
     try:
         yield
     except (KeyboardInterrupt, SystemExit) as error:
-        if not are_threads():
+        if not is_threading_patched():
             raise
         hub = sys.modules["gevent"].get_hub()
         hub.loop.run_callback(hub.parent.throw, error)
 
 
-def _replace(running: _Running) -> _Running:
+def _swap_asyncio_state(state: _AsyncioState) -> _AsyncioState:
     """Set the thread's running loop and current task, and return the previous ones. asyncio exports
     these functions for implementations of event loops."""
     old_loop = asyncio._get_running_loop()
     old_task = None if old_loop is None else asyncio.current_task(old_loop)
     if old_loop is not None and old_task is not None:
         asyncio._leave_task(old_loop, old_task)
-    loop, task = running
+    loop, task = state
     asyncio._set_running_loop(loop)
     if loop is not None and task is not None:
         asyncio._enter_task(loop, task)

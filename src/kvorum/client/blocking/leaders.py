@@ -5,28 +5,28 @@ from __future__ import annotations
 from kvorum.client.aio import leaders
 from kvorum.client.blocking.transport import Transport
 from kvorum.client.data import Entry
-from kvorum.client.plans.changes import Batch
-from kvorum.client.plans.keys import View
-from kvorum.client.spaces import Span
+from kvorum.client.plans.changes import WatchBatch
+from kvorum.client.plans.keys import SessionView
+from kvorum.client.spaces import RequestRange
 
 
-class Leaders:
+class ElectionObserver:
     """Yields the leader after each change. The client's thread reads it when the next one is
     requested."""
 
-    def __init__(self, transport: Transport, view: View, span: Span) -> None:
+    def __init__(self, transport: Transport, view: SessionView, key_range: RequestRange) -> None:
         self._background = transport.background
-        self._leaders = leaders.Leaders(self._background.transport, view, span)
+        self._observer = leaders.ElectionObserver(self._background.transport, view, key_range)
 
     def start(self) -> int:
-        return self._background.run(self._leaders.start)
+        return self._background.run(self._observer.start)
 
-    def read(self, until: float | None) -> Batch[Entry | None]:
-        return self._background.run(lambda: self._leaders.read(until))
+    def read(self, deadline: float | None) -> WatchBatch[Entry | None]:
+        return self._background.run(lambda: self._observer.read(deadline))
 
-    def again(self, position: int) -> None:
+    def resume_after(self, position: int) -> None:
         """Report the current leader again, because an exception may have lost the report."""
-        self._leaders.is_first = True
+        self._observer.force_report = True
 
     def close(self) -> None:
-        self._background.soon(self._leaders.close)
+        self._background.call_soon(self._observer.close)

@@ -6,60 +6,68 @@ from collections import deque
 from threading import Event as Flag
 from typing import Final
 
-from kvorum.client.blocking.line import Broken, Line
-from kvorum.client.session import Late, Send
+from kvorum.client.blocking.line import Connection, ConnectionClosedError
+from kvorum.client.session import DeadlineExceeded, SendStep
 from kvorum.common.errors import Code
 from kvorum.common.h2.core.status import RpcError
 
-__all__ = ["SURVIVES", "Call", "Flag", "forget", "interrupt", "read", "set_within"]
+__all__ = [
+    "READABLE_AFTER_INTERRUPT",
+    "Flag",
+    "StreamHandle",
+    "cancel_orphaned_call",
+    "interrupt_read",
+    "read_message",
+    "wait_for_flag",
+]
 
 
-class Stream:
+class StreamingCall:
     """A streaming call, which one thread at a time may read."""
 
-    def __init__(self, line: Line, send: Send) -> None:
-        self._line = line
+    def __init__(self, connection: Connection, step: SendStep) -> None:
+        self._connection = connection
         self._messages: deque[bytes] = deque()
-        self._ending: tuple[int, str] | None = None
-        self._rpc = line.start(send, self._messages.append, self._end)
-        self.send(send.message)
+        self._status: tuple[int, str] | None = None
+        self._rpc = connection.start_call(step, self._messages.append, self._on_done)
+        self.send(step.message)
 
-    def _end(self, code: int, message: str) -> None:
-        self._ending = (code, message)
+    def _on_done(self, code: int, message: str) -> None:
+        self._status = (code, message)
 
     def send(self, message: bytes) -> None:
         """Send another message. Raises RpcError if the connection has ended."""
         try:
-            self._line.send(self._rpc, message)
-        except (Late, Broken) as error:
+            self._connection.send(self._rpc, message)
+        except (DeadlineExceeded, ConnectionClosedError) as error:
             raise RpcError(Code.UNAVAILABLE, str(error)) from None
 
-    def read(self, until: float | None) -> bytes:
-        """Return the next message. Raises Late at the time ``until`` of the monotonic clock, and
+    def read(self, deadline: float | None) -> bytes:
+        """Return the next message. Raises Late at the time ``deadline`` of the monotonic clock, and
         RpcError when the call has ended."""
         while not self._messages:
-            if self._ending is not None:
+            if self._status is not None:
                 # Even status 0 is a failure here, because the call should have continued.
-                raise RpcError(self._ending[0] or Code.UNAVAILABLE, self._ending[1])
+                raise RpcError(self._status[0] or Code.UNAVAILABLE, self._status[1])
             try:
-                self._line.wait(until)
-            except Broken as error:
+                self._connection.wait_for_data(deadline)
+            except ConnectionClosedError as error:
                 raise RpcError(Code.UNAVAILABLE, str(error)) from None
         return self._messages.popleft()
 
     def interrupt(self) -> None:
         """End the call for a thread that is waiting in `read`."""
-        self._line.interrupt()
+        self._connection.interrupt()
 
     def cancel(self) -> None:
         """End the call and its connection."""
-        self._line.close()
+        self._connection.close()
 
 
-Call = Stream
-read = Stream.read
-interrupt = Stream.interrupt
-forget = Stream.cancel
-set_within = Flag.wait
-SURVIVES: Final[bool] = False
-"""Whether a call can still be read after an exception interrupted a `read`."""
+StreamHandle = StreamingCall
+read_message = StreamingCall.read
+interrupt_read = StreamingCall.interrupt
+cancel_orphaned_call = StreamingCall.cancel
+wait_for_flag = Flag.wait
+READABLE_AFTER_INTERRUPT: Final[bool] = False
+"""Whether a call can still be read after an exception interrupted a `read_message`."""

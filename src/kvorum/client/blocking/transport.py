@@ -10,19 +10,26 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakSet
 
-from kvorum.client.blocking.line import Line
-from kvorum.client.blocking.streams import Stream
-from kvorum.client.session import GOES_ON, Late, Plan, Send, Session, forgotten
+from kvorum.client.blocking.line import Connection
+from kvorum.client.blocking.streams import StreamingCall
+from kvorum.client.session import (
+    KEEP_STREAM_OPEN,
+    DeadlineExceeded,
+    Plan,
+    SendStep,
+    Session,
+    format_unclosed_warning,
+)
 from kvorum.common.errors import Code
 from kvorum.common.h2.core.status import RpcError
 from kvorum.common.net.urls import URL
 
 if TYPE_CHECKING:
-    from kvorum.client.blocking.background import Background
+    from kvorum.client.blocking.background import BackgroundRunner
 
 T = TypeVar("T")
 
-_MOST_IDLE: Final = 32
+_MAX_IDLE_CONNECTIONS: Final = 32
 """Idle connections to one server that are kept for later calls."""
 
 
@@ -30,7 +37,7 @@ class Transport:
     """A pool with one connection for each concurrent call. After a fork, the child process opens
     its own connections."""
 
-    _process = 0
+    _pid = 0
     """The process that created it, or 0 until it is complete."""
 
     def __init__(self, session: Session) -> None:
@@ -38,12 +45,12 @@ class Transport:
         self.acquired: list[object] = []
         """What the program holds through `acquire`, possibly without keeping a reference. Anything
         without a reference is released (see `aio.keeping`)."""
-        self._idle: dict[URL, list[Line]] = {}
-        self._streams: WeakSet[Stream] = WeakSet()
-        self._background: Background | None = None
+        self._idle: dict[URL, list[Connection]] = {}
+        self._streams: WeakSet[StreamingCall] = WeakSet()
+        self._background: BackgroundRunner | None = None
         self._closed = False
-        self._starting = threading.Lock()
-        self._process = os.getpid()
+        self._background_lock = threading.Lock()
+        self._pid = os.getpid()
 
     def run(self, plan: Plan[T]) -> T:
         """Return the plan's result. If this is interrupted, requests that were already sent may
@@ -51,103 +58,103 @@ class Transport:
         try:
             step = next(plan)
             while True:
-                if type(step) is Send:
+                if type(step) is SendStep:
                     try:
-                        answer = self._send(step)
+                        response = self._send(step)
                     except RpcError as error:
                         step = plan.throw(error)
                     else:
-                        step = plan.send(answer)
+                        step = plan.send(response)
                 else:
                     time.sleep(step.seconds)  # type: ignore[union-attr]
                     step = plan.send(None)
-        except StopIteration as end:
-            return end.value  # type: ignore[no-any-return]
+        except StopIteration as stop:
+            return stop.value  # type: ignore[no-any-return]
 
-    def _send(self, send: Send) -> Any:
-        if self._process != os.getpid():
-            self._begin_anew()
+    def _send(self, step: SendStep) -> Any:
+        if self._pid != os.getpid():
+            self._reset_after_fork()
         if self._closed:
             raise RuntimeError("the client is closed")
         if self._background is not None:
-            self._background.check_caller()
-        if send.answers == GOES_ON:
-            return self._open(send)
-        url = send.endpoint.url
-        line = self._idle_line(url) or self._connect(send)
+            self._background.check_not_own_thread()
+        if step.response_count == KEEP_STREAM_OPEN:
+            return self._open_stream(step)
+        url = step.endpoint.url
+        connection = self._pop_idle_connection(url) or self._connect(step)
         try:
-            return line.call(send)
+            return connection.call(step)
         finally:
             idle = self._idle.setdefault(url, [])
-            if line.is_free and len(idle) < _MOST_IDLE and not self._closed:
-                idle.append(line)
+            if connection.is_reusable and len(idle) < _MAX_IDLE_CONNECTIONS and not self._closed:
+                idle.append(connection)
             else:
-                line.close()
+                connection.close()
 
-    def _open(self, send: Send) -> tuple[Stream, bytes]:
+    def _open_stream(self, step: SendStep) -> tuple[StreamingCall, bytes]:
         """Start a streaming call on its own connection."""
-        line = self._connect(send)
+        connection = self._connect(step)
         try:
-            stream = Stream(line, send)
-            first = stream.read(monotonic() + send.timeout)
+            stream = StreamingCall(connection, step)
+            first_response = stream.read(monotonic() + step.timeout)
         except BaseException as error:
-            line.close()
-            if isinstance(error, Late):
+            connection.close()
+            if isinstance(error, DeadlineExceeded):
                 raise RpcError(Code.DEADLINE_EXCEEDED, "no response in time") from None
             raise
         self._streams.add(stream)
-        return stream, first
+        return stream, first_response
 
-    def _connect(self, send: Send) -> Line:
+    def _connect(self, step: SendStep) -> Connection:
         session, settings = self.session, self.session.settings
-        timeout = min(send.timeout, settings.connect_time)
-        return Line(send.endpoint.url, settings.credentials, session.limits, timeout)
+        timeout = min(step.timeout, settings.connect_timeout)
+        return Connection(step.endpoint.url, settings.credentials, session.limits, timeout)
 
-    def _idle_line(self, url: URL) -> Line | None:
+    def _pop_idle_connection(self, url: URL) -> Connection | None:
         """Return an idle connection that still works, if there is one."""
         idle = self._idle.get(url)
         while idle:
             try:
-                line = idle.pop()
+                connection = idle.pop()
             except IndexError:  # another thread took it first
                 break
-            if line.is_fresh():
-                return line
-            line.close()
+            if connection.is_alive():
+                return connection
+            connection.close()
         return None
 
-    def _begin_anew(self) -> None:
+    def _reset_after_fork(self) -> None:
         """Start without connections in a fork, because the existing ones belong to the parent."""
-        self._process = os.getpid()
+        self._pid = os.getpid()
         for idle in self._idle.values():
-            for line in idle:
-                line.abandon()
+            for connection in idle:
+                connection.close_after_fork()
         self._idle = {}
         self._background = None
         # A thread of the parent may have held the old lock during the fork, and nothing in this
         # process would ever release it.
-        self._starting = threading.Lock()
+        self._background_lock = threading.Lock()
 
     @property
-    def background(self) -> Background:
+    def background(self) -> BackgroundRunner:
         """The thread that runs everything that is held or mirrored."""
-        if self._process != os.getpid():
-            self._begin_anew()
-        with self._starting:
+        if self._pid != os.getpid():
+            self._reset_after_fork()
+        with self._background_lock:
             if self._closed:
                 raise RuntimeError("the client is closed")
             if self._background is None:
-                from kvorum.client.blocking.background import Background
+                from kvorum.client.blocking.background import BackgroundRunner
 
-                self._background = Background(self.session)
+                self._background = BackgroundRunner(self.session)
             return self._background
 
     def close(self) -> None:
         """Release what is held, then stop the thread and close all connections."""
         self._closed = True
-        if self._process != os.getpid():
+        if self._pid != os.getpid():
             return
-        with self._starting:
+        with self._background_lock:
             background, self._background = self._background, None
         if background is not None:
             background.close()
@@ -159,14 +166,16 @@ class Transport:
         """Close all idle connections, and return whether there were any."""
         pools, self._idle = self._idle, {}
         # A copy, because a call that is just ending in another thread may add to it.
-        idle = [line for lines in pools.copy().values() for line in lines]
-        for line in idle:
-            line.close()
+        idle = [connection for pool in pools.copy().values() for connection in pool]
+        for connection in idle:
+            connection.close()
         return bool(idle)
 
     def __del__(self) -> None:
-        if self._process != os.getpid():
+        if self._pid != os.getpid():
             return
         background, self._background = self._background, None  # the thread notices this and stops
         if self._close_idle() or background is not None:
-            warnings.warn(forgotten(self.session), ResourceWarning, stacklevel=2, source=self)
+            warnings.warn(
+                format_unclosed_warning(self.session), ResourceWarning, stacklevel=2, source=self
+            )

@@ -6,73 +6,80 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Any, Final, TypeAlias, TypeVar
 
-from kvorum.client.arguments import HIGHEST, whole
-from kvorum.client.data import Change
-from kvorum.client.errors import NO_TOKEN, Compacted, Denied, Refused
+from kvorum.client.arguments import INT64_MAX, check_int
+from kvorum.client.data import WatchEvent
+from kvorum.client.errors import INVALID_TOKEN_MESSAGES, AccessDenied, Compacted, InvalidRequest
 from kvorum.client.methods import WATCH
-from kvorum.client.plans.keys import View
+from kvorum.client.plans.keys import SessionView
 from kvorum.client.session import Plan
-from kvorum.client.spaces import Span
+from kvorum.client.spaces import RequestRange
 from kvorum.common.pb import etcdserverpb as pb
 
 T = TypeVar("T")
 
-PROGRESS: Final[Any] = object()
+PROGRESS_MARKER: Final[Any] = object()
 """Takes the place of an item when only the position has changed."""
-Batch: TypeAlias = list[tuple[T, int]]
+WatchBatch: TypeAlias = list[tuple[T, int]]
 """Items, each with the position that a reader has reached after it."""
-ASK_PROGRESS: Final = pb.WatchRequest(
+PROGRESS_REQUEST: Final = pb.WatchRequest(
     progress_request=pb.WatchProgressRequest()
 ).SerializeToString()
-_TOKENS: Final = 3
+_MAX_TOKEN_ATTEMPTS: Final = 3
 """How many tokens in a row may be refused."""
-_REASON: Final = "desc = "
+_REASON_PREFIX: Final = "desc = "
 """Precedes the actual message where etcd sends its gRPC status as text."""
 
 
-class Then(Enum):
+class NextWatchAction(Enum):
     """What to do after a response that has nothing for the reader."""
 
     READ = "read the next response"
-    ASK = "send ASK_PROGRESS first"
-    OPEN = "the call has ended: open another one"
+    REQUEST_PROGRESS = "send ASK_PROGRESS first"
+    RECONNECT = "the call has ended: open another one"
 
 
-class Following:
+class WatchState:
     """How much is known of the changes of a range of keys: those after a revision, or, if ``after``
     is None, those from now on."""
 
     def __init__(
-        self, view: View, span: Span, *, after: int | None = None, previous: bool = False
+        self,
+        view: SessionView,
+        key_range: RequestRange,
+        *,
+        after: int | None = None,
+        previous: bool = False,
     ) -> None:
         # The next revision must also be a valid number for etcd.
-        self.known = 0 if after is None else whole("after", after, most=HIGHEST - 1)
+        self.received_revision = (
+            0 if after is None else check_int("after", after, maximum=INT64_MAX - 1)
+        )
         """All changes up to this revision have arrived."""
-        self.on_answer: Callable[[pb.WatchResponse], object] | None = None
+        self.on_response: Callable[[pb.WatchResponse], object] | None = None
         """Called with each raw response, for callers that need more than the changes."""
         self._view = view
-        self._span = span
-        self._next = 0 if after is None else self.known + 1
-        self._previous = previous
-        self._claimed = False
+        self._key_range = key_range
+        self._next_revision = 0 if after is None else self.received_revision + 1
+        self._prev_kv = previous
+        self._progress_unconfirmed = False
 
     @property
     def position(self) -> int:
         """The last revision that the next call would skip."""
-        return self._next - 1
+        return self._next_revision - 1
 
-    def go_back(self, position: int) -> None:
+    def rewind(self, position: int) -> None:
         """Have the next call start after this position."""
-        self._next = position + 1
-        self._claimed = False
+        self._next_revision = position + 1
+        self._progress_unconfirmed = False
 
-    def opening(self) -> Plan[Any]:
+    def open_call(self) -> Plan[Any]:
         """Start a call that continues where the last one ended."""
         create = pb.WatchCreateRequest(
-            key=self._span[0],
-            range_end=self._span[1],
-            start_revision=self._next,
-            prev_kv=self._previous,
+            key=self._key_range[0],
+            range_end=self._key_range[1],
+            start_revision=self._next_revision,
+            prev_kv=self._prev_kv,
             # If nothing changes, the server then reports its current revision. Otherwise, after a
             # failure, a watch of keys that are never written would continue from an old revision,
             # which may have been compacted.
@@ -80,96 +87,98 @@ class Following:
         )
         session = self._view.session
         request = pb.WatchRequest(create_request=create)
-        for _ in range(_TOKENS):
-            call, answer = yield from session.open(
-                WATCH, request, self._view.timeout, until=self._view.until
+        for _ in range(_MAX_TOKEN_ATTEMPTS):
+            call, response = yield from session.open_stream(
+                WATCH, request, self._view.timeout, deadline=self._view.deadline
             )
-            if not answer.canceled:
+            if not response.canceled:
                 break
             # etcd refuses a watch in its first response, but leaves the call open.
             call.cancel()
-            self._end(answer)
+            self._handle_cancel(response)
         else:
-            raise Denied(answer.cancel_reason)
-        if not self._next:
+            raise AccessDenied(response.cancel_reason)
+        if not self._next_revision:
             # A member that is behind the newest revision seen by this client would start too early.
-            self.known = max(answer.header.revision, session.revision)
-            self._next = self.known + 1
+            self.received_revision = max(response.header.revision, session.revision)
+            self._next_revision = self.received_revision + 1
         return call
 
-    def take(self, raw: bytes) -> Batch[Change] | Then:
+    def handle_response(self, raw: bytes) -> WatchBatch[WatchEvent] | NextWatchAction:
         """Return the items in a response, or what to do next if there are none."""
-        answer = pb.WatchResponse.FromString(raw)
-        if self.on_answer is not None and not (answer.created or answer.canceled):
-            self.on_answer(answer)
-        if answer.canceled:
-            self._end(answer)
-            return Then.OPEN
-        if answer.events:
-            self._claimed = False
-            return self._changes(answer) or Then.READ  # all of them had arrived before
-        if answer.created:
-            return Then.READ
-        if answer.watch_id < 0 and not self._claimed:
+        response = pb.WatchResponse.FromString(raw)
+        if self.on_response is not None and not (response.created or response.canceled):
+            self.on_response(response)
+        if response.canceled:
+            self._handle_cancel(response)
+            return NextWatchAction.RECONNECT
+        if response.events:
+            self._progress_unconfirmed = False
+            return (
+                self._decode_events(response) or NextWatchAction.READ
+            )  # all of them had arrived before
+        if response.created:
+            return NextWatchAction.READ
+        if response.watch_id < 0 and not self._progress_unconfirmed:
             # Up to etcd 3.5.7, such a response may overtake changes that are still in flight. They
             # arrive before a second one.
-            self._claimed = True
-            return Then.ASK
-        self._claimed = False
-        return self._progress(answer)
+            self._progress_unconfirmed = True
+            return NextWatchAction.REQUEST_PROGRESS
+        self._progress_unconfirmed = False
+        return self._handle_progress(response)
 
-    def _end(self, answer: pb.WatchResponse) -> None:
+    def _handle_cancel(self, response: pb.WatchResponse) -> None:
         """Handle the end of the watch by the server. Returns only if another attempt may
         succeed."""
-        reason = answer.cancel_reason.rpartition(_REASON)[2]
+        reason = response.cancel_reason.rpartition(_REASON_PREFIX)[2]
         session = self._view.session
-        if reason in NO_TOKEN and session.settings.user:
-            session.forget_token()
+        if reason in INVALID_TOKEN_MESSAGES and session.settings.user:
+            session.invalidate_token()
             return
-        if self.on_answer is not None:
-            self.on_answer(answer)
-        if answer.compact_revision:
-            text = "etcdserver: mvcc: required revision has been compacted"
-            raise Compacted(text, "OUT_OF_RANGE", answer.compact_revision)
-        if "permission denied" in reason or reason in NO_TOKEN:
-            raise Denied(reason, "PERMISSION_DENIED")
-        raise Refused(reason or "the server ended the watch")
+        if self.on_response is not None:
+            self.on_response(response)
+        if response.compact_revision:
+            message = "etcdserver: mvcc: required revision has been compacted"
+            raise Compacted(message, "OUT_OF_RANGE", response.compact_revision)
+        if "permission denied" in reason or reason in INVALID_TOKEN_MESSAGES:
+            raise AccessDenied(reason, "PERMISSION_DENIED")
+        raise InvalidRequest(reason or "the server ended the watch")
 
-    def _changes(self, answer: pb.WatchResponse) -> Batch[Change]:
-        entry = self._view.entry
-        name = self._view.space.name
-        begin = self._next
-        previous = self._previous
-        batch: Batch[Change] = []
-        reached = 0
-        for event in answer.events:
-            pair = event.kv
-            revision = pair.mod_revision
-            if revision < begin:
+    def _decode_events(self, response: pb.WatchResponse) -> WatchBatch[WatchEvent]:
+        to_entry = self._view.to_entry
+        decode_key = self._view.namespace.to_client_key
+        start_revision = self._next_revision
+        previous = self._prev_kv
+        batch: WatchBatch[WatchEvent] = []
+        last_revision = 0
+        for event in response.events:
+            kv = event.kv
+            revision = kv.mod_revision
+            if revision < start_revision:
                 continue  # this member is behind the previous one
-            before = entry(event.prev_kv) if previous and event.HasField("prev_kv") else None
+            old_entry = to_entry(event.prev_kv) if previous and event.HasField("prev_kv") else None
             if event.type:
-                change = Change(name(pair.key), revision, None, before)
+                change = WatchEvent(decode_key(kv.key), revision, None, old_entry)
             else:
-                now = entry(pair)
-                change = Change(now.key, revision, now, before)
+                new_entry = to_entry(kv)
+                change = WatchEvent(new_entry.key, revision, new_entry, old_entry)
             # A revision is reached with its last change. A reader who stops before that, and later
             # continues from the saved position, receives all changes of the revision again.
-            if batch and revision == reached:
+            if batch and revision == last_revision:
                 batch[-1] = (batch[-1][0], revision - 1)
-            reached = revision
+            last_revision = revision
             batch.append((change, revision))
         if batch:
-            self._next = reached + 1
-            self.known = max(self.known, reached)
-            self._view.session.saw(reached)
+            self._next_revision = last_revision + 1
+            self.received_revision = max(self.received_revision, last_revision)
+            self._view.session.record_revision(last_revision)
         return batch
 
-    def _progress(self, answer: pb.WatchResponse) -> Batch[Any]:
-        """Handle a notice that nothing has changed up to a revision. Responses to `ask_progress`
-        have no watch ID, and do not change the position: see `take`."""
-        revision = answer.header.revision
-        self.known = max(self.known, revision)
-        if answer.watch_id >= 0 and revision >= self._next:
-            self._next = revision + 1
-        return [(PROGRESS, self._next - 1)]
+    def _handle_progress(self, response: pb.WatchResponse) -> WatchBatch[Any]:
+        """Handle a notice that nothing has changed up to a revision. Responses to `request_progress`
+        have no watch ID, and do not change the position: see `handle_response`."""
+        revision = response.header.revision
+        self.received_revision = max(self.received_revision, revision)
+        if response.watch_id >= 0 and revision >= self._next_revision:
+            self._next_revision = revision + 1
+        return [(PROGRESS_MARKER, self._next_revision - 1)]

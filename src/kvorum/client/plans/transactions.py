@@ -7,28 +7,33 @@ from collections.abc import Iterable
 from time import monotonic
 from typing import Any, Final, TypeAlias
 
-from kvorum.client.data import Committed, Entry
-from kvorum.client.errors import Busy, Lost
+from kvorum.client.data import CommitResult, Entry
+from kvorum.client.errors import LeaseLost, WaitTimeout
 from kvorum.client.lease import Lock
-from kvorum.client.methods import SAFE_TXN, TXN, Method
-from kvorum.client.plans.keys import TWO_LEASES, View, deletable, with_ttl
-from kvorum.client.plans.leases import lease_id
-from kvorum.client.session import Pause, Plan
-from kvorum.client.steps import EQUAL, Condition, Delete, Get, Put, Step
+from kvorum.client.methods import IDEMPOTENT_TXN, TXN, RpcMethod
+from kvorum.client.plans.keys import (
+    TTL_AND_LEASE_MESSAGE,
+    SessionView,
+    call_with_shared_leases,
+    resolve_delete_range,
+)
+from kvorum.client.plans.leases import resolve_lease_id
+from kvorum.client.session import Plan, SleepStep
+from kvorum.client.steps import EQUAL, Condition, Delete, Get, Put, TxnOp
 from kvorum.common.pb import etcdserverpb as pb
 
-Guard: TypeAlias = Condition | Entry[Any] | Lock
+TxnGuard: TypeAlias = Condition | Entry[Any] | Lock
 """What must be true for a transaction: a condition, an entry that has not changed since it was
 read, or a lock that is still held."""
 
-_TARGETS: Final = {
+_COMPARE_TARGETS: Final = {
     "version": pb.Compare.VERSION,
     "create_revision": pb.Compare.CREATE,
     "mod_revision": pb.Compare.MOD,
     "value": pb.Compare.VALUE,
     "lease": pb.Compare.LEASE,
 }
-_LONGEST_PAUSE: Final = 0.2
+_MAX_BACKOFF_SECONDS: Final = 0.2
 """Seconds to wait after a conflict with another client, at most."""
 
 
@@ -36,49 +41,51 @@ _LONGEST_PAUSE: Final = 0.2
 
 
 def commit(
-    view: View,
-    steps: tuple[Step[Any], ...],
-    when: Guard | Iterable[Guard],
-    otherwise: Step[Any] | Iterable[Step[Any]],
+    view: SessionView,
+    ops: tuple[TxnOp[Any], ...],
+    when: TxnGuard | Iterable[TxnGuard],
+    otherwise: TxnOp[Any] | Iterable[TxnOp[Any]],
     *,
-    method: Method[pb.TxnResponse] = TXN,
-) -> Plan[Committed[Any]]:
+    method: RpcMethod[pb.TxnResponse] = TXN,
+) -> Plan[CommitResult[Any]]:
     # Anything else is rejected when the request is built.
     guards: tuple[Any, ...] = tuple(when) if isinstance(when, Iterable) else (when,)
-    others: tuple[Any, ...] = tuple(otherwise) if isinstance(otherwise, Iterable) else (otherwise,)
+    failure_ops: tuple[Any, ...] = (
+        tuple(otherwise) if isinstance(otherwise, Iterable) else (otherwise,)
+    )
     for guard in guards:
         if isinstance(guard, Lock) and not guard.held:
-            raise Lost(f"the lock {guard.key} is no longer held")
+            raise LeaseLost(f"the lock {guard.key} is no longer held")
     request = pb.TxnRequest(
-        compare=[_compare(view, guard) for guard in guards],
-        success=[_operation(view, step) for step in steps],
-        failure=[_operation(view, step) for step in others],
+        compare=[_build_compare(view, guard) for guard in guards],
+        success=[_build_request_op(view, op) for op in ops],
+        failure=[_build_request_op(view, op) for op in failure_ops],
     )
-    all_steps = (*steps, *others)
-    if all(isinstance(step, Get) for step in all_steps):
-        method = SAFE_TXN
-    puts = _with_lifetimes(request, all_steps)
+    all_ops = (*ops, *failure_ops)
+    if all(isinstance(op, Get) for op in all_ops):
+        method = IDEMPOTENT_TXN
+    puts = _find_puts_with_ttl(request, all_ops)
     if puts:
-        answer = yield from with_ttl(view, method, request, puts)
+        txn_response = yield from call_with_shared_leases(view, method, request, puts)
     else:
-        answer = yield from view.ask(method, request)
-    return _committed(view, answer)
+        txn_response = yield from view.call(method, request)
+    return _build_commit_result(view, txn_response)
 
 
-def _with_lifetimes(
-    request: pb.TxnRequest, steps: tuple[Step[Any], ...]
+def _find_puts_with_ttl(
+    request: pb.TxnRequest, ops: tuple[TxnOp[Any], ...]
 ) -> list[tuple[int, pb.PutRequest]]:
     """Return the writes that need a shared lease, each with its lifetime."""
     puts = []
-    for step, operation in zip(steps, (*request.success, *request.failure), strict=True):
-        if isinstance(step, Put) and step.ttl is not None:
-            if step.lease is not None:
-                raise ValueError(TWO_LEASES)
-            puts.append((step.ttl, operation.request_put))
+    for op, request_op in zip(ops, (*request.success, *request.failure), strict=True):
+        if isinstance(op, Put) and op.ttl is not None:
+            if op.lease is not None:
+                raise ValueError(TTL_AND_LEASE_MESSAGE)
+            puts.append((op.ttl, request_op.request_put))
     return puts
 
 
-def _compare(view: View, guard: Guard) -> pb.Compare:
+def _build_compare(view: SessionView, guard: TxnGuard) -> pb.Compare:
     if isinstance(guard, Lock):
         return pb.Compare(key=guard.raw_key, target=pb.Compare.CREATE, create_revision=guard.token)
     if isinstance(guard, Entry):
@@ -88,52 +95,56 @@ def _compare(view: View, guard: Guard) -> pb.Compare:
     if not isinstance(guard, Condition):
         raise TypeError(f"when= accepts conditions, entries and locks, not {guard!r}")
     value = guard.value
-    compared: Any = value.encode() if isinstance(value, str) else value
+    operand: Any = value.encode() if isinstance(value, str) else value
     compare = pb.Compare(
-        key=view.space.key(guard.key), target=_TARGETS[guard.field], **{guard.field: compared}
+        key=view.namespace.to_server_key(guard.key),
+        target=_COMPARE_TARGETS[guard.field],
+        **{guard.field: operand},
     )
     compare.result = guard.operator  # type: ignore[assignment]
     return compare
 
 
-def _operation(view: View, step: Step[Any]) -> pb.RequestOp:
-    if isinstance(step, Put):
+def _build_request_op(view: SessionView, op: TxnOp[Any]) -> pb.RequestOp:
+    if isinstance(op, Put):
         put = pb.PutRequest(
-            key=view.written(step.key), value=view.raw(step.value), lease=lease_id(step.lease)
+            key=view.encode_writable_key(op.key),
+            value=view.encode_value(op.value),
+            lease=resolve_lease_id(op.lease),
         )
         return pb.RequestOp(request_put=put)
-    if not isinstance(step, Get | Delete):
-        raise TypeError(f"a step must be a Put, Get or Delete, not {step!r}")
-    keys = {"key": step.key, "prefix": step.prefix, "start": step.start, "end": step.end}
-    if isinstance(step, Get):
-        key, end = view.space.span(**keys)  # type: ignore[arg-type]
+    if not isinstance(op, Get | Delete):
+        raise TypeError(f"a step must be a Put, Get or Delete, not {op!r}")
+    selector = {"key": op.key, "prefix": op.prefix, "start": op.start, "end": op.end}
+    if isinstance(op, Get):
+        key, end = view.namespace.resolve_range(**selector)  # type: ignore[arg-type]
         return pb.RequestOp(request_range=pb.RangeRequest(key=key, range_end=end))
-    key, end = deletable(view.space, **keys)
+    key, end = resolve_delete_range(view.namespace, **selector)
     return pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key, range_end=end))
 
 
-def _committed(view: View, answer: pb.TxnResponse) -> Committed[Any]:
-    found = {}
+def _build_commit_result(view: SessionView, txn_response: pb.TxnResponse) -> CommitResult[Any]:
+    entries = {}
     deleted = 0
-    for response in answer.responses:
+    for response in txn_response.responses:
         for pair in response.response_range.kvs:
-            entry = view.entry(pair)
-            found[entry.key] = entry
+            entry = view.to_entry(pair)
+            entries[entry.key] = entry
         deleted += response.response_delete_range.deleted
-    return Committed(answer.succeeded, answer.header.revision, found, deleted)
+    return CommitResult(txn_response.succeeded, txn_response.header.revision, entries, deleted)
 
 
-class Patience:
+class ConflictBackoff:
     """How long to retry a transaction that conflicts with other clients."""
 
-    def __init__(self, view: View) -> None:
-        self._until = monotonic() + view.timeout
-        self._pause = 0.001
+    def __init__(self, view: SessionView) -> None:
+        self._deadline = monotonic() + view.timeout
+        self._max_delay = 0.001
 
-    def pause(self) -> Plan[None]:
+    def wait(self) -> Plan[None]:
         """Wait before the next attempt. Raises Busy when the client's timeout has passed."""
-        if monotonic() > self._until:
-            raise Busy("other clients kept changing the keys that the transaction had read")
+        if monotonic() > self._deadline:
+            raise WaitTimeout("other clients kept changing the keys that the transaction had read")
         # The pause is random, because clients that conflicted would otherwise conflict again.
-        yield Pause(random.uniform(0, self._pause))
-        self._pause = min(self._pause * 2, _LONGEST_PAUSE)
+        yield SleepStep(random.uniform(0, self._max_delay))
+        self._max_delay = min(self._max_delay * 2, _MAX_BACKOFF_SECONDS)

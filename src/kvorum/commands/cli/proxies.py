@@ -14,47 +14,47 @@ from typing import Any, Final
 import uvloop
 from cryptography import x509
 
-from kvorum.client.settings import CONNECT_TIME, parse_endpoint
+from kvorum.client.settings import CONNECT_TIMEOUT_SECONDS, parse_endpoint
 from kvorum.commands.cli import process
 from kvorum.commands.tools import program
-from kvorum.commands.tools.errors import Failure
+from kvorum.commands.tools.errors import CommandError
 from kvorum.commands.tools.options import BOOL, DURATION, INT, STRING, STRINGS, UINT, Command, Flag
 from kvorum.commands.tools.options import Invocation as Flags
 from kvorum.common import log
 from kvorum.common.config import ServerConfig
 from kvorum.common.config.check import check_memory_budget
-from kvorum.common.config.check_tls import check_tls
+from kvorum.common.config.check_tls import check_tls_settings
 from kvorum.common.h2.client.channel import Channel
 from kvorum.common.h2.core.limits import Limits
 from kvorum.common.h2.server import GrpcServer
 from kvorum.common.h2.server.budget import MemoryBudget
-from kvorum.common.net.credentials import Credentials
+from kvorum.common.net.credentials import TlsCredentials
 from kvorum.common.net.dialer import Dialer
-from kvorum.common.net.tls.rules import Rules
+from kvorum.common.net.tls.rules import TlsConfig
 from kvorum.common.net.urls import URL, parse_url, parse_urls
-from kvorum.member.api.listeners import Bound, Listeners
-from kvorum.member.api.security import Security, follow_files
-from kvorum.member.api.sizes import client_limits
-from kvorum.member.bootstrap.names import Names, SrvRecord, client_services
+from kvorum.member.api.listeners import BoundSockets, ListenerGroup
+from kvorum.member.api.security import TlsManager, reload_credentials_on_change
+from kvorum.member.api.sizes import build_client_limits
+from kvorum.member.bootstrap.names import DnsResolver, SrvRecord, discover_client_urls
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.errors import StartError
 from kvorum.proxy.gateway import TcpGateway
-from kvorum.proxy.service import TURN_SECONDS, Options, Proxy
-from kvorum.proxy.upstream import Upstream
-from kvorum.proxy.web import http_handler
+from kvorum.proxy.service import TIME_SLICE_SECONDS, GrpcProxy, ProxyOptions
+from kvorum.proxy.upstream import UpstreamClient
+from kvorum.proxy.web import create_http_handler
 
-_COMMON: Final = (
+_COMMON_FLAGS: Final = (
     Flag("listen-addr", STRING, "host and port to listen on", "127.0.0.1:23790"),
     Flag("endpoints", STRINGS, "addresses of the members", ["127.0.0.1:2379"]),
     Flag("discovery-srv", STRING, "domain whose SRV records list the members"),
     Flag("discovery-srv-name", STRING, "suffix of the service name in those records"),
     Flag("insecure-discovery", BOOL, "also use listed members that TLS cannot verify"),
 )
-_GATEWAY: Final = (
+_GATEWAY_FLAGS: Final = (
     Flag("retry-delay", DURATION, "how long to avoid a member that did not respond", 60.0),
     Flag("trusted-ca-file", STRING, "CA that verifies the members listed in SRV records"),
 )
-_PROXY: Final = (
+_PROXY_FLAGS: Final = (
     Flag("advertise-client-url", STRING, "address in member lists", "127.0.0.1:23790"),
     Flag("resolver-prefix", STRING, "prefix of the keys in which all proxies register"),
     Flag("resolver-ttl", INT, "seconds until the registration of a stopped proxy expires"),
@@ -93,13 +93,13 @@ _PROXY: Final = (
     Flag("enable-pprof", BOOL, "serve profiles at /debug/pprof/"),
     Flag("debug", BOOL, "log at the debug level"),
 )
-_GROUPS: Final = (
-    ("gateway", "Forward TCP connections to the members of a cluster", "gateway", _GATEWAY),
-    ("grpc-proxy", "Serve a cluster's gRPC API, and merge requests", "grpc_proxy", _PROXY),
+_COMMAND_GROUPS: Final = (
+    ("gateway", "Forward TCP connections to the members of a cluster", "gateway", _GATEWAY_FLAGS),
+    ("grpc-proxy", "Serve a cluster's gRPC API, and merge requests", "grpc_proxy", _PROXY_FLAGS),
 )
 _MIN_PING_SECONDS: Final = 10.0
 """gRPC, and so etcd's proxy, pings no more often, whatever the flag says."""
-_LIKE_A_MEMBER: Final = """cert-file key-file trusted-ca-file auto-tls self-signed-cert-validity
+_SERVER_CONFIG_FLAGS: Final = """cert-file key-file trusted-ca-file auto-tls self-signed-cert-validity
 data-dir tls-min-version tls-max-version max-concurrent-streams grpc-keepalive-interval
 grpc-keepalive-timeout grpc-keepalive-min-time memory-budget-bytes"""
 
@@ -109,171 +109,189 @@ lg = log.get_logger()
 def main(args: list[str]) -> int:
     """Run one of the commands until a signal stops it. Return the exit code if it cannot start."""
     groups = (
-        Command(name, about, commands=[Command("start", about, run, *_COMMON, *flags)])
-        for name, about, run, flags in _GROUPS
+        Command(name, summary, commands=[Command("start", summary, run, *_COMMON_FLAGS, *flags)])
+        for name, summary, run, flags in _COMMAND_GROUPS
     )
-    return program.main(Command("kvorum", "", commands=groups), args, run=_run)
+    return program.main(Command("kvorum", "", commands=groups), args, run=_run_command)
 
 
-def _run(flags: Flags) -> int:
-    if flags.words:
-        raise Failure(f'unexpected argument "{flags.words[0]}": separate endpoints with commas')
-    log.configure(level="debug" if flags.given.get("debug") else "info")
-    process.take_signals()
-    process.prepare()
+def _run_command(flags: Flags) -> int:
+    if flags.args:
+        raise CommandError(f'unexpected argument "{flags.args[0]}": separate endpoints with commas')
+    log.configure_logging(level="debug" if flags.explicit_flags.get("debug") else "info")
+    process.configure_signals()
+    process.prepare_process()
     try:
-        uvloop.run(gateway(flags) if flags.command.run == "gateway" else grpc_proxy(flags))
+        uvloop.run(run_gateway(flags) if flags.command.run == "gateway" else run_grpc_proxy(flags))
     except (OSError, ValueError, StartError) as error:
-        raise Failure(str(error)) from None
+        raise CommandError(str(error)) from None
     return 0
 
 
-async def _serve(message: str, *chores: Awaitable[None], **fields: Any) -> None:
-    """Announce that the program is ready, and run the ``chores`` until a signal arrives."""
+async def _serve_until_signal(message: str, *tasks: Awaitable[None], **fields: Any) -> None:
+    """Announce that the program is ready, and run the ``tasks`` until a signal arrives."""
     loop = asyncio.get_running_loop()
-    loop.set_exception_handler(process.loop_failed)
-    for number in process.STOP_SIGNALS:  # there is nothing to save, but process 1 needs a handler
-        loop.add_signal_handler(number, lambda number: os._exit(process.end_by(number)), number)
+    loop.set_exception_handler(process.on_loop_exception)
+    for signum in process.STOP_SIGNALS:  # there is nothing to save, but process 1 needs a handler
+        loop.add_signal_handler(
+            signum, lambda signum: os._exit(process.exit_by_signal(signum)), signum
+        )
     lg.info(message, **fields)
     process.notify_init_daemon()
-    await asyncio.gather(asyncio.Event().wait(), *chores)
+    await asyncio.gather(asyncio.Event().wait(), *tasks)
 
 
-async def gateway(flags: Flags) -> None:
-    members = await _members(flags, flags["trusted-ca-file"], secure=False)
+async def run_gateway(flags: Flags) -> None:
+    members = await _discover_members(flags, flags["trusted-ca-file"], secure=False)
     if any(url.is_unix for url in members):
-        raise Failure("the gateway forwards only to TCP addresses, not to unix sockets")
-    [(url, sockets)] = _listen(_address(flags, secure=False), members)
-    forward = TcpGateway(list(members.values()), flags["retry-delay"]).serve
-    for listening in sockets:
-        await asyncio.start_server(forward, sock=listening, backlog=1024)
+        raise CommandError("the gateway forwards only to TCP addresses, not to unix sockets")
+    [(url, sockets)] = _bind_listener(_parse_listen_url(flags, secure=False), members)
+    forward = TcpGateway(list(members.values()), flags["retry-delay"]).forward_connection
+    for sock in sockets:
+        await asyncio.start_server(forward, sock=sock, backlog=1024)
     endpoints = [member.address for member in members.values()]
-    await _serve("ready to proxy client requests", endpoints=endpoints, address=url.netloc)
+    await _serve_until_signal(
+        "ready to proxy client requests", endpoints=endpoints, address=url.netloc
+    )
 
 
-async def grpc_proxy(flags: Flags) -> None:
-    config, dialing = _settings(flags), _dialing(flags)
-    members = await _members(flags, flags["cacert"], secure=dialing is not None)
-    ping = flags["dial-keepalive-time"]
+async def run_grpc_proxy(flags: Flags) -> None:
+    config, credentials = _build_server_config(flags), _build_upstream_credentials(flags)
+    members = await _discover_members(flags, flags["cacert"], secure=credentials is not None)
+    ping_interval = flags["dial-keepalive-time"]
     limits = Limits(
         max_receive_message=flags["max-recv-bytes"] if flags["max-recv-bytes"] > 0 else 2**31 - 1,
-        handshake_timeout=CONNECT_TIME,  # the kernel accepts connections for a member that hangs
-        keepalive_interval=max(ping, _MIN_PING_SECONDS) if ping > 0 else 0,
+        handshake_timeout=CONNECT_TIMEOUT_SECONDS,  # the kernel accepts connections for a member that hangs
+        keepalive_interval=max(ping_interval, _MIN_PING_SECONDS) if ping_interval > 0 else 0,
         keepalive_timeout=flags["dial-keepalive-timeout"],
         permit_without_stream=flags["permit-without-stream"],
     )
-    connect = partial(Channel, credentials=dialing, limits=limits, connect_timeout=CONNECT_TIME)
-    upstream = Upstream(list(members), connect, flags["max-send-bytes"])
-    options = Options(*(flags[name.replace("_", "-")] for name in Options._fields))
-    proxy = Proxy(upstream, options, _resolver_password(flags))
+    connect = partial(
+        Channel, credentials=credentials, limits=limits, connect_timeout=CONNECT_TIMEOUT_SECONDS
+    )
+    upstream = UpstreamClient(list(members), connect, flags["max-send-bytes"])
+    options = ProxyOptions(*(flags[name.replace("_", "-")] for name in ProxyOptions._fields))
+    proxy = GrpcProxy(upstream, options, _read_resolver_password(flags))
     budget = MemoryBudget(config.memory_budget)
-    web = partial(http_handler, proxy, HttpClient(Dialer(dialing)), budget)
-    listeners = Listeners(reuse_port=False)
-    serve = partial(listeners.serve, acceptor=Security(config).clients)
-    bound = _listen(config.listen_client_urls[0], members)
-    server_limits = client_limits(config).changed(turn_seconds=TURN_SECONDS)
-    server = partial(GrpcServer, limits=server_limits, budget=budget)
-    await serve(bound, server(proxy.methods, web(pprof=flags["enable-pprof"])))
-    await serve(listeners.bind(config.listen_metrics_urls), server({}, web(pprof=False)))
-    chores = [follow_files([dialing])] if dialing else []
+    make_http_handler = partial(create_http_handler, proxy, HttpClient(Dialer(credentials)), budget)
+    listeners = ListenerGroup(reuse_port=False)
+    serve = partial(listeners.serve, acceptor=TlsManager(config).client_acceptor)
+    bound = _bind_listener(config.listen_client_urls[0], members)
+    server_limits = build_client_limits(config).with_overrides(
+        time_slice_seconds=TIME_SLICE_SECONDS
+    )
+    make_server = partial(GrpcServer, limits=server_limits, budget=budget)
+    await serve(bound, make_server(proxy.methods, make_http_handler(pprof=flags["enable-pprof"])))
+    await serve(
+        listeners.bind(config.listen_metrics_urls), make_server({}, make_http_handler(pprof=False))
+    )
+    tasks = [reload_credentials_on_change([credentials])] if credentials else []
     if flags["resolver-prefix"]:
-        chores.append(proxy.resolver.register(flags["resolver-ttl"]))
+        tasks.append(proxy.resolver.keep_registered(flags["resolver-ttl"]))
     if flags["endpoints-auto-sync-interval"] > 0:
-        chores.append(upstream.sync(flags["endpoints-auto-sync-interval"], partial(_is_own, bound)))
-    await _serve("started gRPC proxy", *chores, address=bound[0][0].netloc)
+        tasks.append(
+            upstream.auto_sync_endpoints(
+                flags["endpoints-auto-sync-interval"], partial(_is_own_address, bound)
+            )
+        )
+    await _serve_until_signal("started gRPC proxy", *tasks, address=bound[0][0].netloc)
 
 
-def _settings(flags: Flags) -> ServerConfig:
+def _build_server_config(flags: Flags) -> ServerConfig:
     """Check the flags, and return those that concern clients as the settings of a member."""
     if flags["experimental-leasing-prefix"]:
-        raise Failure("--experimental-leasing-prefix is not supported: Kvorum has no leasing cache")
+        raise CommandError(
+            "--experimental-leasing-prefix is not supported: Kvorum has no leasing cache"
+        )
     if bool(flags["resolver-prefix"]) != (flags["resolver-ttl"] > 0):
-        raise Failure("set both --resolver-prefix and a positive --resolver-ttl, or neither")
+        raise CommandError("set both --resolver-prefix and a positive --resolver-ttl, or neither")
     if flags["resolver-prefix"] and not flags["advertise-client-url"]:
-        raise Failure("--resolver-prefix needs an --advertise-client-url to register")
+        raise CommandError("--resolver-prefix needs an --advertise-client-url to register")
     if flags["client-crl-file"] and not flags["trusted-ca-file"]:
-        raise Failure("--client-crl-file needs --trusted-ca-file, or clients show no certificate")
+        raise CommandError(
+            "--client-crl-file needs --trusted-ca-file, or clients show no certificate"
+        )
     secure = any(flags[name] for name in ("cert-file", "key-file", "trusted-ca-file", "auto-tls"))
     config = ServerConfig(
-        **{name.replace("-", "_"): flags[name] for name in _LIKE_A_MEMBER.split()},
-        listen_client_urls=(_address(flags, secure=secure),),
+        **{name.replace("-", "_"): flags[name] for name in _SERVER_CONFIG_FLAGS.split()},
+        listen_client_urls=(_parse_listen_url(flags, secure=secure),),
         listen_metrics_urls=parse_urls(flags["metrics-addr"]) if flags["metrics-addr"] else (),
         client_crl_file=flags["client-crl-file"],
         cipher_suites=tuple(flags["listen-cipher-suites"]),
         max_request_bytes=max(7 << 19, flags["max-send-bytes"]),  # gRPC's limit of 4 MiB
     )
-    check_tls(config)
+    check_tls_settings(config)
     check_memory_budget(config)
     return config
 
 
-def _resolver_password(flags: Flags) -> str:
+def _read_resolver_password(flags: Flags) -> str:
     user, file = flags["resolver-user"], flags["resolver-password-file"]
     if bool(user) != bool(file):
-        raise Failure("set both --resolver-user and --resolver-password-file, or neither")
+        raise CommandError("set both --resolver-user and --resolver-password-file, or neither")
     if user and not flags["resolver-prefix"]:
-        raise Failure("--resolver-user needs a --resolver-prefix")
+        raise CommandError("--resolver-user needs a --resolver-prefix")
     return Path(file).read_text().rstrip("\r\n") if file else ""
 
 
-def _dialing(flags: Flags) -> Credentials | None:
-    verifies = not flags["insecure-skip-tls-verify"]
+def _build_upstream_credentials(flags: Flags) -> TlsCredentials | None:
+    verify = not flags["insecure-skip-tls-verify"]
     if bool(flags["cert"]) != bool(flags["key"]):
-        raise Failure("set both --cert and --key, or neither")
-    if verifies and not (flags["cacert"] or flags["cert"]):
+        raise CommandError("set both --cert and --key, or neither")
+    if verify and not (flags["cacert"] or flags["cert"]):
         return None
-    rules = Rules(flags["cert"], flags["key"], flags["cacert"], wants_certificate=verifies)
-    credentials = Credentials(rules)
+    rules = TlsConfig(flags["cert"], flags["key"], flags["cacert"], verify_peer=verify)
+    credentials = TlsCredentials(rules)
     if flags["cert"]:
         # Members take a common name for a user, so all clients would get that user's permissions.
         subject = x509.load_pem_x509_certificate(Path(flags["cert"]).read_bytes()).subject
         for name in subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME):
-            raise Failure(f"cert has non empty Common Name ({name.value!s}): {flags['cert']}")
+            raise CommandError(f"cert has non empty Common Name ({name.value!s}): {flags['cert']}")
     return credentials
 
 
-async def _members(flags: Flags, ca_file: str, *, secure: bool) -> dict[URL, SrvRecord]:
+async def _discover_members(flags: Flags, ca_file: str, *, secure: bool) -> dict[URL, SrvRecord]:
     """Return the members in the SRV records, or else those in ``--endpoints``."""
-    domain, trusting, members = flags["discovery-srv"], flags["insecure-discovery"], {}
+    domain, insecure, members = flags["discovery-srv"], flags["insecure-discovery"], {}
     if domain:
         suffix = flags["discovery-srv-name"]
-        members = await client_services(Names(), domain, suffix, plain=trusting)
+        members = await discover_client_urls(DnsResolver(), domain, suffix, allow_insecure=insecure)
     # Anybody may have forged the records, so each member has to prove that it is in the domain.
-    for url in [] if trusting else list(members):
-        tls = Credentials(Rules(ca_file=ca_file)).context
+    for url in [] if insecure else list(members):
+        tls = TlsCredentials(TlsConfig(ca_file=ca_file)).context
         try:
-            opening = asyncio.open_connection(url.host, url.port, ssl=tls, server_hostname=domain)
-            (await asyncio.wait_for(opening, CONNECT_TIME))[1].close()
+            connect = asyncio.open_connection(url.host, url.port, ssl=tls, server_hostname=domain)
+            (await asyncio.wait_for(connect, CONNECT_TIMEOUT_SECONDS))[1].close()
         except OSError as error:
             lg.warn("failed to validate discovered endpoint", endpoint=str(url), error=error)
             del members[url]
     urls = [parse_endpoint(text, secure=secure) for text in flags["endpoints"] if text]
     if not (members or urls):
-        raise Failure("no endpoints found")
+        raise CommandError("no endpoints found")
     return members or {url: SrvRecord(url.host, url.port) for url in urls}
 
 
-def _address(flags: Flags, *, secure: bool) -> URL:
+def _parse_listen_url(flags: Flags, *, secure: bool) -> URL:
     any_host = "0.0.0.0" if flags["listen-addr"].startswith(":") else ""
     return parse_url(f"{'https' if secure else 'http'}://{any_host}{flags['listen-addr']}")
 
 
-def _listen(url: URL, members: dict[URL, SrvRecord]) -> Bound:
+def _bind_listener(url: URL, members: dict[URL, SrvRecord]) -> BoundSockets:
     """Bind the address. Fail if a member has it too, which would be a loop (CVE-2020-15114)."""
-    bound = Listeners(reuse_port=False).bind([url])
-    for member in filter(partial(_is_own, bound), members):
-        raise Failure(f"the endpoint {member.netloc} is the same as --listen-addr")
+    bound = ListenerGroup(reuse_port=False).bind([url])
+    for member in filter(partial(_is_own_address, bound), members):
+        raise CommandError(f"the endpoint {member.netloc} is the same as --listen-addr")
     return bound
 
 
-def _is_own(bound: Bound, url: URL) -> bool:
-    [(own, sockets)], anywhere = bound, {"0.0.0.0", "::"}
-    hosts = {listening.getsockname()[0] for listening in sockets}
+def _is_own_address(bound: BoundSockets, url: URL) -> bool:
+    [(listen_url, sockets)], wildcards = bound, {"0.0.0.0", "::"}
+    hosts = {sock.getsockname()[0] for sock in sockets}
     with suppress(OSError):  # the name of a member that is down may not resolve
-        found = socket.getaddrinfo(url.host, 0) if url.port == own.port else []
-        for family, *_, (host, *_) in found:
-            with socket.socket(family) as test, suppress(OSError):
-                test.bind((host, 0))  # succeeds for addresses of this machine
-                if host in hosts or (hosts | {host}) & anywhere:
+        addresses = socket.getaddrinfo(url.host, 0) if url.port == listen_url.port else []
+        for family, *_, (host, *_) in addresses:
+            with socket.socket(family) as probe, suppress(OSError):
+                probe.bind((host, 0))  # succeeds for addresses of this machine
+                if host in hosts or (hosts | {host}) & wildcards:
                     return True
     return False

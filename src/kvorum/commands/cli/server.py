@@ -16,40 +16,40 @@ def main(argv: list[str] | None = None) -> int:
 
     If a signal stops the server, this does not return: the signal also terminates the process.
     """
-    stdio.open_closed()
+    stdio.reopen_closed_stdio()
     # Until a member starts, there is nothing to close. Python's handlers would print a traceback
     # after Ctrl-C, or if the reader of the output has exited.
-    for number in (signal.SIGPIPE, signal.SIGINT):
-        signal.signal(number, signal.SIG_DFL)
+    for signum in (signal.SIGPIPE, signal.SIGINT):
+        signal.signal(signum, signal.SIG_DFL)
     args = sys.argv[1:] if argv is None else argv
     if args[:1] == ["help"]:
         args = ["--help"]
     if args in (["--version"], ["-version"]):
-        from kvorum.common.buildinfo import version_text
+        from kvorum.common.buildinfo import format_version_output
 
-        sys.stdout.write(version_text())
+        sys.stdout.write(format_version_output())
         return 0
     if not _HAS_ASSERTIONS:
         reason = "will not run under python -O, which removes the assertions that protect the data"
         sys.stderr.write(f"kvorum: {reason}\n")
         return 1
     if args[:1] in (["gateway"], ["grpc-proxy"]):
-        from kvorum.commands.cli.proxies import main as proxies
+        from kvorum.commands.cli.proxies import main as proxy_main
 
-        return proxies(args)
+        return proxy_main(args)
     if args[:1] == ["service"]:
-        from kvorum.commands.cli.service import main as service
+        from kvorum.commands.cli.service import main as service_main
 
-        return service(args[1:])
-    from kvorum.common.fast_imports import without_collector
-    from kvorum.common.masking import hide_from_process_list
+        return service_main(args[1:])
+    from kvorum.common.fast_imports import pause_gc_then_freeze
+    from kvorum.common.masking import hide_secrets_from_process_list
 
-    hide_from_process_list(args)  # do this before the slow part of the start
+    hide_secrets_from_process_list(args)  # do this before the slow part of the start
 
-    with without_collector():
-        from kvorum.commands.cli.start import start, start_up
+    with pause_gc_then_freeze():
+        from kvorum.commands.cli.start import run_up_command, start_from_args
 
-    return start_up(args[1:]) if args[:1] == ["up"] else start(args)
+    return run_up_command(args[1:]) if args[:1] == ["up"] else start_from_args(args)
 
 
 if __name__ == "__main__":

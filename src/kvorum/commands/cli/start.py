@@ -9,61 +9,63 @@ from typing import TYPE_CHECKING, NoReturn
 
 from kvorum import compiled
 from kvorum.commands.cli import process
-from kvorum.commands.up.home import home_with
+from kvorum.commands.up.home import find_member_dir_by_data_dir
 from kvorum.common import failpoint, log
-from kvorum.common.buildinfo import version_text
-from kvorum.common.config import ConfigError, FlagError, Resolved, ServerConfig, load
-from kvorum.common.config.args import CommandLine
-from kvorum.common.config.logs import configure_log
-from kvorum.common.config.report import start_fields
-from kvorum.common.fast_imports import import_trees, without_collector
-from kvorum.common.masking import masked_arguments
+from kvorum.common.buildinfo import format_version_output
+from kvorum.common.config import ConfigError, FlagError, ResolvedConfig, ServerConfig, load_config
+from kvorum.common.config.args import ParsedCommandLine
+from kvorum.common.config.logs import configure_logging
+from kvorum.common.config.report import build_startup_log_fields
+from kvorum.common.fast_imports import pause_gc_then_freeze, preload_btrees
+from kvorum.common.masking import redact_arguments
 
 if TYPE_CHECKING:
-    from kvorum.member.ipc.lastwords import LastWords
+    from kvorum.member.ipc.lastwords import ExitReport
 
-SEE_HELP = "\nUsage: kvorum [flags]\nSee kvorum --help for all flags.\n"
+USAGE_HINT = "\nUsage: kvorum [flags]\nSee kvorum --help for all flags.\n"
 
 lg = log.get_logger()
 
 
-def start(args: list[str], report: Callable[[LastWords], None] = lambda _: None) -> int:
+def start_from_args(
+    args: list[str], on_error: Callable[[ExitReport], None] = lambda _: None
+) -> int:
     """Run ``kvorum`` with these arguments. Return the exit code: 0 for help, version and a clean
     exit, 1 for invalid settings or a failed start, and 2 for an invalid command line. If the member
-    stops because of an error, ``report`` is called with the reason."""
+    stops because of an error, ``on_error`` is called with the reason."""
     try:
         _start_failpoints()
-        loaded = load(args, os.environ)
-        if isinstance(loaded, CommandLine):
+        loaded = load_config(args, os.environ)
+        if isinstance(loaded, ParsedCommandLine):
             # Imported here because starts do not need it.
-            from kvorum.common.config.helptext import help_text
+            from kvorum.common.config.helptext import format_help
 
-            sys.stdout.write(help_text() if loaded.wants_help else version_text())
+            sys.stdout.write(format_help() if loaded.wants_help else format_version_output())
             return 0
-        process.take_signals()
-        configure_log(loaded.config)
+        process.configure_signals()
+        configure_logging(loaded.config)
     except FlagError as error:
-        sys.stderr.write(f"{error}\n{SEE_HELP}")
+        sys.stderr.write(f"{error}\n{USAGE_HINT}")
         return 2
     except ConfigError as error:
         return _report_bad_settings(args, error)
-    return _run(args, loaded, report)
+    return _prepare_and_run(args, loaded, on_error)
 
 
-def start_up(args: list[str]) -> int:
+def run_up_command(args: list[str]) -> int:
     """Run ``kvorum up`` with these arguments, which creates a member's settings and starts it."""
-    from kvorum.commands.up.main import main, parser
+    from kvorum.commands.up.main import build_parser, main
 
-    wanted = parser().parse_args(args)
-    process.take_signals()
-    return main(wanted, start)
+    options = build_parser().parse_args(args)
+    process.configure_signals()
+    return main(options, start_from_args)
 
 
 def _start_failpoints() -> None:
     """Enable the failpoints in the environment variables. Raises ConfigError if the variables are
     malformed."""
     try:
-        unknown = failpoint.start(os.environ)
+        unknown = failpoint.init_from_gofail_env(os.environ)
     except (OSError, ValueError) as error:
         raise ConfigError(f"failpoints: {error}") from None
     if unknown:
@@ -71,48 +73,51 @@ def _start_failpoints() -> None:
 
 
 def _report_bad_settings(args: list[str], error: ConfigError) -> int:
-    lg.info("Running: ", args=masked_arguments([sys.argv[0], *args]))
+    lg.info("Running: ", args=redact_arguments([sys.argv[0], *args]))
     lg.warn("failed to verify flags", error=error)
     if "--advertise-client-urls is required" in str(error):
         lg.warn("advertise client URLs are not set", error=error)
     return 1
 
 
-def _run(args: list[str], loaded: Resolved, report: Callable[[LastWords], None]) -> int:
-    lg.info("Running: ", args=masked_arguments([sys.argv[0], *args]))
+def _prepare_and_run(
+    args: list[str], loaded: ResolvedConfig, on_error: Callable[[ExitReport], None]
+) -> int:
+    lg.info("Running: ", args=redact_arguments([sys.argv[0], *args]))
     for level, msg, fields in loaded.notices:
         {"info": lg.info, "warn": lg.warn}[level](msg, **fields)
-    _look_at_data_dir(loaded.config)
-    process.prepare()
+    _check_data_dir(loaded.config)
+    process.prepare_process()
     initialized = _is_initialized(loaded.config)
     lg.info(
-        "starting an etcd server", **start_fields(loaded.config, member_initialized=initialized)
+        "starting an etcd server",
+        **build_startup_log_fields(loaded.config, member_initialized=initialized),
     )
     # Import the member's modules here, so that the errors above are reported without delay.
-    with without_collector():
-        import_trees()
-        from kvorum.commands.cli.run import run
+    with pause_gc_then_freeze():
+        preload_btrees()
+        from kvorum.commands.cli.run import run_member
 
-    _log_form()
-    _look_after(loaded.config)
-    return run(loaded.config, report)
+    _log_compilation_status()
+    _start_maintenance_tasks(loaded.config)
+    return run_member(loaded.config, on_error)
 
 
-def _look_after(config: ServerConfig) -> None:
+def _start_maintenance_tasks(config: ServerConfig) -> None:
     """Start the background tasks of a member that ``kvorum up`` created, no matter how it is
     started."""
-    home = home_with(config.data_dir)
-    if home is not None:
-        from kvorum.commands.up.attending import keep
-        from kvorum.commands.up.backups import use_credentials
+    member_dir = find_member_dir_by_data_dir(config.data_dir)
+    if member_dir is not None:
+        from kvorum.commands.up.attending import start_maintenance_threads
+        from kvorum.commands.up.backups import export_backup_credentials
 
-        use_credentials(home)
-        keep(home, config)
+        export_backup_credentials(member_dir)
+        start_maintenance_threads(member_dir, config)
 
 
-def _log_form() -> None:
+def _log_compilation_status() -> None:
     """Log whether the hot modules are compiled, because this explains why a member is slow."""
-    if compiled.in_use():
+    if compiled.is_compiled():
         lg.info("hot modules are compiled")
     elif os.environ.get("KVORUM_PLAIN"):
         lg.info("hot modules run as plain Python because KVORUM_PLAIN is set")
@@ -128,7 +133,7 @@ def _is_initialized(config: ServerConfig) -> bool:
         return False
 
 
-def _look_at_data_dir(config: ServerConfig) -> None:
+def _check_data_dir(config: ServerConfig) -> None:
     """Log whether the data directory already contains data. Exit the process if the directory
     cannot be read, or contains the data of a v2 proxy."""
     try:
@@ -136,7 +141,7 @@ def _look_at_data_dir(config: ServerConfig) -> None:
     except FileNotFoundError:
         names = []
     except OSError as error:
-        _refuse_data_dir("failed to list data directory", config, error)
+        _exit_with_data_dir_error("failed to list data directory", config, error)
     for name in names:
         # --auto-tls stores its certificates in ``fixtures``.
         if name not in ("member", "proxy", "fixtures"):
@@ -144,12 +149,12 @@ def _look_at_data_dir(config: ServerConfig) -> None:
                 "found invalid file under data directory", filename=name, data_dir=config.data_dir
             )
     if "proxy" in names:
-        _refuse_data_dir("v2 http proxy data in the data directory", config, None)
+        _exit_with_data_dir_error("v2 http proxy data in the data directory", config, None)
     if "member" in names:
         lg.info("server has already been initialized", data_dir=config.data_dir, dir_type="member")
     else:
         lg.info("Initialize and start etcd server", data_dir=config.data_dir, dir_type="empty")
 
 
-def _refuse_data_dir(msg: str, config: ServerConfig, error: OSError | None) -> NoReturn:
+def _exit_with_data_dir_error(msg: str, config: ServerConfig, error: OSError | None) -> NoReturn:
     lg.fatal(msg, dir=config.data_dir, error=error)

@@ -8,21 +8,23 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
-from kvorum.commands.up.home import SHARED
+from kvorum.commands.up.home import SYSTEM_DIR
 
-_PLAIN_WORD: Final = re.compile(r"[\w@%+=:,./-]+", re.ASCII)
-_IN_QUOTES: Final = str.maketrans({"\\": "\\\\", '"': '\\"', "\n": "\\n", "\t": "\\t", "\r": "\\r"})
-_IN_VARIABLES: Final = str.maketrans({sign: f"\\{sign}" for sign in '\\"$`'})
+_UNQUOTED_WORD: Final = re.compile(r"[\w@%+=:,./-]+", re.ASCII)
+_QUOTED_ESCAPES: Final = str.maketrans(
+    {"\\": "\\\\", '"': '\\"', "\n": "\\n", "\t": "\\t", "\r": "\\r"}
+)
+_ENV_FILE_ESCAPES: Final = str.maketrans({char: f"\\{char}" for char in '\\"$`'})
 
 
-class UnitSettings(NamedTuple):
+class SystemdUnitSettings(NamedTuple):
     """The command of a member, and the settings that it takes from the terminal."""
 
     command: list[str]
     """The program's absolute path and its arguments."""
-    places: list[str]
+    writable_dirs: list[str]
     """The directories that the member writes to."""
-    required: list[str]
+    required_paths: list[str]
     """The files of the existing member. If they are missing, the service must not start a new
     one."""
     owner: int | None
@@ -31,14 +33,14 @@ class UnitSettings(NamedTuple):
     """Environment variables that every user of the machine can read."""
     secrets: dict[str, str]
     """Environment variables in a file that only root can read."""
-    folder: str = ""
+    working_dir: str = ""
     """The working directory; empty for none."""
-    archive: str = ""
+    archive_dir: str = ""
     """The directory for backups, if it is not in the shared directory. The member also runs if this
     directory is not mounted."""
 
 
-_UNIT: Final = """\
+_UNIT_TEMPLATE: Final = """\
 # Written by `kvorum service install`. To change a setting: systemctl edit kvorum
 [Unit]
 Description=Kvorum, a member of a replicated key-value store
@@ -84,7 +86,7 @@ SystemCallErrorNumber=EPERM
 WantedBy=multi-user.target
 """
 
-_OWN_USER: Final = """\
+_DYNAMIC_USER_SECTION: Final = """\
 # A user that only exists for this service, and can only write to /var/lib/kvorum.
 # At the first start, systemd changes the owner of the existing files there to this user.
 DynamicUser=yes
@@ -92,7 +94,7 @@ StateDirectory=kvorum
 StateDirectoryMode=0700
 """
 
-_OWNER: Final = """\
+_FIXED_USER_TEMPLATE: Final = """\
 # The owner of the member's files. The service can only write to these directories.
 User={user}
 ReadWritePaths={places}
@@ -103,72 +105,81 @@ RestrictSUIDSGID=yes
 """
 
 
-def unit_for(service: UnitSettings, secrets_file: str) -> str:
+def render_unit(service: SystemdUnitSettings, secrets_file: str) -> str:
     """Return the text of the unit."""
-    conditions = [f"RequiresMountsFor={_words(service.places)}"]
-    if service.required:
+    conditions = [f"RequiresMountsFor={_quote_words(service.writable_dirs)}"]
+    if service.required_paths:
         conditions.append("# If these files are missing, do not start a new and empty member.")
-    conditions += [f"AssertPathExists={_path(path)}" for path in service.required]
+    conditions += [f"AssertPathExists={_escape_path(path)}" for path in service.required_paths]
     context = [
-        f"Environment={_word(f'{name}={value}')}" for name, value in service.variables.items()
+        f"Environment={_quote_word(f'{name}={value}')}" for name, value in service.variables.items()
     ]
     if service.secrets:
-        context.append(f"EnvironmentFile={_path(secrets_file)}")
-    if service.folder:
+        context.append(f"EnvironmentFile={_escape_path(secrets_file)}")
+    if service.working_dir:
         # Because of the dash, the service also starts if the directory does not exist.
-        context.append(f"WorkingDirectory=-{_path(service.folder)}")
-    program, *arguments = service.command
+        context.append(f"WorkingDirectory=-{_escape_path(service.working_dir)}")
+    executable, *arguments = service.command
     # systemd replaces variables in the arguments, but not in the program's path.
-    words = [_word(program), *(_word(word.replace("$", "$$")) for word in arguments)]
+    words = [_quote_word(executable), *(_quote_word(word.replace("$", "$$")) for word in arguments)]
     context.append(f"ExecStart={' '.join(words)}")
-    user = _OWN_USER
+    user = _DYNAMIC_USER_SECTION
     if service.owner is not None:
         # Because of the dash, a directory that is missing is not an error.
-        places = [*service.places, *([f"-{service.archive}"] if service.archive else [])]
-        user = _OWNER.format(user=_user_name(service.owner), places=_words(places))
-    return _UNIT.format(conditions=_lines(conditions), context=_lines(context), user=user)
+        writable_dirs = [
+            *service.writable_dirs,
+            *([f"-{service.archive_dir}"] if service.archive_dir else []),
+        ]
+        user = _FIXED_USER_TEMPLATE.format(
+            user=_get_user_name(service.owner), places=_quote_words(writable_dirs)
+        )
+    return _UNIT_TEMPLATE.format(
+        conditions=_join_lines(conditions), context=_join_lines(context), user=user
+    )
 
 
-def is_shared(path: str) -> bool:
+def is_in_state_dir(path: str) -> bool:
     """Whether a path is in the directory that systemd assigns to a dynamic user."""
-    return f"{path}/".startswith(f"{SHARED}/")
+    return f"{path}/".startswith(f"{SYSTEM_DIR}/")
 
 
-def environment_file(variables: Mapping[str, str]) -> str:
+def render_environment_file(variables: Mapping[str, str]) -> str:
     """Return the contents of a file for ``EnvironmentFile=``."""
-    return _lines(f'{name}="{value.translate(_IN_VARIABLES)}"' for name, value in variables.items())
+    return _join_lines(
+        f'{name}="{value.translate(_ENV_FILE_ESCAPES)}"' for name, value in variables.items()
+    )
 
 
-def _lines(lines: Iterable[str]) -> str:
+def _join_lines(lines: Iterable[str]) -> str:
     return "".join(f"{line}\n" for line in lines)
 
 
-def _path(path: str) -> str:
+def _escape_path(path: str) -> str:
     """Escape a path for settings that consist of one path."""
     return path.replace("%", "%%")
 
 
-def _words(words: Iterable[str]) -> str:
-    return " ".join(map(_word, words))
+def _quote_words(words: Iterable[str]) -> str:
+    return " ".join(map(_quote_word, words))
 
 
-def _word(word: str) -> str:
+def _quote_word(word: str) -> str:
     """Escape one word for systemd, where % starts a specifier, and quoted strings are as in C."""
     text = word.replace("%", "%%")
-    return text if _PLAIN_WORD.fullmatch(text) else f'"{text.translate(_IN_QUOTES)}"'
+    return text if _UNQUOTED_WORD.fullmatch(text) else f'"{text.translate(_QUOTED_ESCAPES)}"'
 
 
-def _user_name(number: int) -> str:
+def _get_user_name(uid: int) -> str:
     try:
-        return pwd.getpwuid(number).pw_name
+        return pwd.getpwuid(uid).pw_name
     except KeyError:
-        return str(number)
+        return str(uid)
 
 
-def groups_of(number: int) -> list[int]:
+def get_group_ids(uid: int) -> list[int]:
     """Return the groups of a service that runs as this user."""
     try:
-        user = pwd.getpwuid(number)
+        user = pwd.getpwuid(uid)
     except KeyError:
         return []
     return os.getgrouplist(user.pw_name, user.pw_gid)

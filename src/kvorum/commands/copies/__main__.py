@@ -7,82 +7,86 @@ import sys
 import threading
 
 from kvorum.commands.cli import process
-from kvorum.commands.cli.start import start
-from kvorum.commands.copies.addresses import peer_url_of
-from kvorum.commands.copies.agreement import CopyStage
-from kvorum.commands.copies.local import AlreadyRunning, ClusterLost, LocalCopy
-from kvorum.commands.copies.program import Programs
-from kvorum.commands.copies.steward import REMOVED, Steward
-from kvorum.commands.copies.waiting import find_cluster, wait_for_majority, wait_for_seat
-from kvorum.commands.up.decide import running_cluster
-from kvorum.commands.up.errors import Trouble
-from kvorum.member.ipc.lastwords import LastWords
+from kvorum.commands.cli.start import start_from_args
+from kvorum.commands.copies.addresses import peer_url_for
+from kvorum.commands.copies.agreement import NodeStage
+from kvorum.commands.copies.local import AlreadyRunningError, ClusterLostError, LocalNode
+from kvorum.commands.copies.program import AppConnections
+from kvorum.commands.copies.steward import REMOVED_MESSAGE, MembershipController
+from kvorum.commands.copies.waiting import (
+    find_or_create_cluster,
+    wait_for_majority,
+    wait_until_added_as_learner,
+)
+from kvorum.commands.up.decide import build_join_settings
+from kvorum.commands.up.errors import SetupError
+from kvorum.member.ipc.lastwords import ExitReport
 
 
 def main() -> int:
     """Return the exit code. The programs start this process again, unless they are leaving."""
-    process.take_signals()
-    programs = Programs()
+    process.configure_signals()
+    apps = AppConnections()
     try:
-        return _live(LocalCopy(programs))
-    except AlreadyRunning:
-        programs.report("restart", "another process runs this copy's member")
+        return _run_node(LocalNode(apps))
+    except AlreadyRunningError:
+        apps.report("restart", "another process runs this copy's member")
         return 0
-    except ClusterLost as loss:
-        programs.report("lost", str(loss))
-    except Trouble as trouble:
-        programs.report("refused", str(trouble))
+    except ClusterLostError as loss_error:
+        apps.report("lost", str(loss_error))
+    except SetupError as setup_error:
+        apps.report("refused", str(setup_error))
     except OSError as error:
-        programs.report(
-            "refused", f"{error.filename or programs.orders.data_dir}: {error.strerror}"
-        )
+        apps.report("refused", f"{error.filename or apps.options.data_dir}: {error.strerror}")
     return 1
 
 
-def _live(copy: LocalCopy) -> int:
+def _run_node(node: LocalNode) -> int:
     try:
-        copy.configure(running_cluster(_take_seat(copy)))
-        return _run(copy)
+        node.write_member_config(build_join_settings(_become_member(node)))
+        return _run_member(node)
     except Exception:  # without its files, any step can fail in any way
-        if not copy.is_deleted():
+        if not node.is_directory_deleted():
             raise
-        copy.report_deletion()
+        node.report_directory_deleted()
         return 1
 
 
-def _take_seat(copy: LocalCopy) -> str:
+def _become_member(node: LocalNode) -> str:
     """Return ``--initial-cluster`` once the copy has a member to run."""
-    find_cluster(copy)
-    if copy.state.charter is not None:
-        from kvorum.commands.copies.founders import found_together
+    find_or_create_cluster(node)
+    if node.state.charter is not None:
+        from kvorum.commands.copies.founders import bootstrap_cluster
 
-        found_together(copy, copy.state.charter)
-    if copy.state.stage is CopyStage.MEMBER:
-        if not copy.has_log():
-            wait_for_majority(copy)
-        if copy.has_log():
-            return f"{copy.state.name}={peer_url_of(copy.address)}"  # the log has the others
-    copy.enter(CopyStage.SPARE)
-    cluster = wait_for_seat(copy)
-    copy.enter(CopyStage.MEMBER)
+        bootstrap_cluster(node, node.state.charter)
+    if node.state.stage is NodeStage.MEMBER:
+        if not node.has_wal():
+            wait_for_majority(node)
+        if node.has_wal():
+            return f"{node.state.name}={peer_url_for(node.address)}"  # the log has the others
+    node.enter_stage(NodeStage.STANDBY)
+    cluster = wait_until_added_as_learner(node)
+    node.enter_stage(NodeStage.MEMBER)
     return cluster
 
 
-def _run(copy: LocalCopy) -> int:
-    steward = Steward(copy)
-    copy.programs.is_needed = steward.is_needed
-    threading.Thread(target=steward.run, name="steward", daemon=True).start()
+def _run_member(node: LocalNode) -> int:
+    controller = MembershipController(node)
+    node.apps.is_member_needed = controller.is_member_needed
+    threading.Thread(target=controller.run, name="steward", daemon=True).start()
 
-    def report(words: LastWords) -> None:
+    def on_member_exit(exit_report: ExitReport) -> None:
         # A new member fails to start if the list of members has just changed. It then asks again.
-        kind = "refused" if copy.has_log() else "failed"
-        copy.programs.report(kind, f"the member stopped: {words.error} (see {copy.home.log})")
+        kind = "refused" if node.has_wal() else "failed"
+        node.apps.report(
+            kind, f"the member stopped: {exit_report.error} (see {node.member_dir.log_file})"
+        )
 
-    code = start(["--config-file", copy.home.config], report)
+    code = start_from_args(["--config-file", node.member_dir.config_file], on_member_exit)
     if code:
         return code
-    copy.enter(CopyStage.SPARE)  # without a signal, only a removal stops the member
-    copy.programs.report("restart", REMOVED)
+    node.enter_stage(NodeStage.STANDBY)  # without a signal, only a removal stops the member
+    node.apps.report("restart", REMOVED_MESSAGE)
     return 0
 
 

@@ -2,7 +2,7 @@
 
 This is a two-phase commit, and the copy with the first address is its coordinator:
 
-1. If all copies in its list are empty and see the same list, the coordinator promises a `Charter`.
+1. If all copies in its list are empty and see the same list, the coordinator promises a `BootstrapProposal`.
 2. Each of the others promises the same charter, if it is empty and still sees that list.
 3. Once all have promised, the coordinator commits. The others commit when they see that one has.
 
@@ -19,21 +19,21 @@ from collections.abc import Mapping
 from enum import StrEnum
 from typing import NamedTuple
 
-from kvorum.commands.up.errors import Trouble
+from kvorum.commands.up.errors import SetupError
 
 
-class CopyStage(StrEnum):
+class NodeStage(StrEnum):
     EMPTY = "empty"
     """It knows of no cluster."""
-    PROMISED = "promised"
-    FOUNDER = "founder"
+    PREPARED = "promised"
+    BOOTSTRAPPING = "founder"
     """It is one of the first members, and the cluster's users may not exist yet."""
     MEMBER = "member"
-    SPARE = "spare"
+    STANDBY = "spare"
     """It belongs to a cluster, but has no member."""
 
 
-class Charter(NamedTuple):
+class BootstrapProposal(NamedTuple):
     """The copies that create a cluster."""
 
     token: str
@@ -44,27 +44,27 @@ class Charter(NamedTuple):
     """How many of the first copies become members."""
 
     @property
-    def founders(self) -> tuple[tuple[str, str], ...]:
+    def initial_members(self) -> tuple[tuple[str, str], ...]:
         return self.copies[: self.members]
 
 
-class CopyState(NamedTuple):
+class PersistentNodeState(NamedTuple):
     """What a copy keeps on disk."""
 
     name: str
     """The name of its member. It has a random part, so it also identifies the data directory."""
-    stage: CopyStage = CopyStage.EMPTY
+    stage: NodeStage = NodeStage.EMPTY
     cluster: str = ""
     """The token of the committed charter. Once it is set, it never changes."""
-    charter: Charter | None = None
+    charter: BootstrapProposal | None = None
     """Only in the stages PROMISED and FOUNDER."""
 
 
-class Greeting(NamedTuple):
+class NodeStatus(NamedTuple):
     """What a copy tells the others."""
 
     address: str
-    state: CopyState
+    state: PersistentNodeState
     view: tuple[str, ...] = ()
     """The sorted list of addresses that it sees."""
     members: int = 0
@@ -76,11 +76,13 @@ class Greeting(NamedTuple):
     """Whether its program is about to exit."""
 
 
-Greetings = Mapping[str, Greeting | str]
+PeerStatuses = Mapping[str, NodeStatus | str]
 """By address: the copy's greeting, or why there is none, as in "is not responding"."""
 
 
-def advance(own: Greeting, others: Greetings, token: str) -> tuple[CopyState, str]:
+def advance_bootstrap(
+    own: NodeStatus, others: PeerStatuses, token: str
+) -> tuple[PersistentNodeState, str]:
     """Return the next state of a copy without a cluster, and what it is waiting for.
 
     ``others`` must have been fetched after ``own.state`` was written, from all addresses in the
@@ -88,35 +90,39 @@ def advance(own: Greeting, others: Greetings, token: str) -> tuple[CopyState, st
     several clusters.
     """
     state = own.state
-    greeted = {address: one for address, one in others.items() if isinstance(one, Greeting)}
-    clusters = {one.state.cluster: address for address, one in greeted.items() if one.state.cluster}
+    responding = {address: peer for address, peer in others.items() if isinstance(peer, NodeStatus)}
+    clusters = {
+        peer.state.cluster: address for address, peer in responding.items() if peer.state.cluster
+    }
     if state.charter is not None and state.charter.token in clusters:
-        return _committed(state, state.charter), ""
+        return _make_committed_state(state, state.charter), ""
     if len(clusters) > 1:
-        raise Trouble(
+        raise SetupError(
             f"{' and '.join(sorted(clusters.values()))} belong to different clusters: stop the"
             " copies of the cluster that you do not need, and delete their data directories"
         )
     if clusters:
-        return CopyState(state.name, CopyStage.SPARE, next(iter(clusters))), ""
+        return PersistentNodeState(state.name, NodeStage.STANDBY, next(iter(clusters))), ""
     if state.charter is not None:
-        return _follow_up(own, state.charter, greeted)
-    if obstacle := _obstacle(own, others):
-        return state, obstacle
+        return _advance_prepared(own, state.charter, responding)
+    if blocker := _find_bootstrap_blocker(own, others):
+        return state, blocker
     first = own.view[0]
     if first == own.address:
-        names = {address: one.state.name for address, one in greeted.items()} | {first: state.name}
-        copies = tuple((address, names[address]) for address in own.view)
-        return _promised(state, Charter(token, copies, own.members)), ""
-    offer = greeted[first].state.charter
-    if offer is not None and (own.address, state.name) in offer.copies:
-        is_same = tuple(dict(offer.copies)) == own.view and offer.members == own.members
+        names = {address: peer.state.name for address, peer in responding.items()} | {
+            first: state.name
+        }
+        nodes = tuple((address, names[address]) for address in own.view)
+        return _make_prepared_state(state, BootstrapProposal(token, nodes, own.members)), ""
+    proposal = responding[first].state.charter
+    if proposal is not None and (own.address, state.name) in proposal.copies:
+        is_same = tuple(dict(proposal.copies)) == own.view and proposal.members == own.members
         if is_same:
-            return _promised(state, offer), ""
+            return _make_prepared_state(state, proposal), ""
     return state, f"{first} has not proposed a cluster yet"
 
 
-def _obstacle(own: Greeting, others: Greetings) -> str:
+def _find_bootstrap_blocker(own: NodeStatus, others: PeerStatuses) -> str:
     """Return why the copies in this copy's view cannot create a cluster; empty if they can."""
     if not own.may_found:
         return "no copy of an existing cluster is responding, and create=False"
@@ -139,36 +145,40 @@ def _obstacle(own: Greeting, others: Greetings) -> str:
     return ""
 
 
-def _follow_up(
-    own: Greeting, charter: Charter, greeted: Mapping[str, Greeting]
-) -> tuple[CopyState, str]:
+def _advance_prepared(
+    own: NodeStatus, proposal: BootstrapProposal, responding: Mapping[str, NodeStatus]
+) -> tuple[PersistentNodeState, str]:
     """Return the next state of a copy that has promised, while no copy is known to have
     committed."""
-    state, empty = own.state, CopyState(own.state.name)
+    state, empty = own.state, PersistentNodeState(own.state.name)
     # Another directory at the same address does not know what the original one has promised.
-    present = {one.state.name: one for one in greeted.values()}
-    first, coordinator = charter.copies[0]
+    by_name = {peer.state.name: peer for peer in responding.values()}
+    first, coordinator = proposal.copies[0]
     if coordinator != state.name:
-        if coordinator in present and present[coordinator].state.charter != charter:
+        if coordinator in by_name and by_name[coordinator].state.charter != proposal:
             return empty, ""
         return state, (
             f"{first} began to create the cluster, and must finish. Only if its data directory is"
             " lost and the cluster has never run, delete the data directories of all copies"
         )
-    view = tuple(dict(charter.copies))
-    rest = [present.get(name) for _, name in charter.copies[1:]]
-    if all(one is not None and one.state.charter == charter for one in rest):
-        return _committed(state, charter), ""
-    if own.view != view or any(one is None or one.view != view for one in rest):
+    view = tuple(dict(proposal.copies))
+    participants = [by_name.get(name) for _, name in proposal.copies[1:]]
+    if all(peer is not None and peer.state.charter == proposal for peer in participants):
+        return _make_committed_state(state, proposal), ""
+    if own.view != view or any(peer is None or peer.view != view for peer in participants):
         return empty, ""
     return state, "not all copies have agreed to create the cluster yet"
 
 
-def _promised(state: CopyState, charter: Charter) -> CopyState:
-    return CopyState(state.name, CopyStage.PROMISED, "", charter)
+def _make_prepared_state(
+    state: PersistentNodeState, proposal: BootstrapProposal
+) -> PersistentNodeState:
+    return PersistentNodeState(state.name, NodeStage.PREPARED, "", proposal)
 
 
-def _committed(state: CopyState, charter: Charter) -> CopyState:
-    if state.name in dict(charter.founders).values():
-        return CopyState(state.name, CopyStage.FOUNDER, charter.token, charter)
-    return CopyState(state.name, CopyStage.SPARE, charter.token)
+def _make_committed_state(
+    state: PersistentNodeState, proposal: BootstrapProposal
+) -> PersistentNodeState:
+    if state.name in dict(proposal.initial_members).values():
+        return PersistentNodeState(state.name, NodeStage.BOOTSTRAPPING, proposal.token, proposal)
+    return PersistentNodeState(state.name, NodeStage.STANDBY, proposal.token)

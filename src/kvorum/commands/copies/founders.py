@@ -9,54 +9,62 @@ from functools import partial
 
 from kvorum import embed
 from kvorum.client import Client
-from kvorum.commands.copies.addresses import peer_url_of
-from kvorum.commands.copies.agreement import Charter, CopyStage
-from kvorum.commands.copies.local import LocalCopy
-from kvorum.commands.up.errors import Trouble
-from kvorum.commands.up.founding import QUICK_LOGINS, private_settings
+from kvorum.commands.copies.addresses import peer_url_for
+from kvorum.commands.copies.agreement import BootstrapProposal, NodeStage
+from kvorum.commands.copies.local import LocalNode
+from kvorum.commands.up.errors import SetupError
+from kvorum.commands.up.founding import FAST_LOGIN_SETTINGS, load_settings_with_client_url
 from kvorum.commands.up.home import ClusterAccess
-from kvorum.commands.up.replacing import persist
+from kvorum.commands.up.replacing import retry_request
 from kvorum.common import errors
-from kvorum.member.server.errors import AlreadyStarted, MemberRemoved
+from kvorum.member.server.errors import AlreadyBootstrappedError, MemberRemovedError
 
 
-def found_together(copy: LocalCopy, charter: Charter) -> None:
+def bootstrap_cluster(node: LocalNode, proposal: BootstrapProposal) -> None:
     """Run the member where only this process and the other members can reach it, until the users
     exist. This can be repeated after an interruption. Raises Trouble, and the errors of the client
     and of `kvorum.embed.run`."""
-    if (copy.address, copy.state.name) not in charter.founders:
-        raise Trouble(
+    if (node.address, node.state.name) not in proposal.initial_members:
+        raise SetupError(
             "this copy's address has changed while the cluster was being created: delete"
-            f" {copy.home.folder}, and the copy joins as a new member"
+            f" {node.member_dir.path}, and the copy joins as a new member"
         )
-    urls = ",".join(f"{name}={peer_url_of(address)}" for address, name in charter.founders)
-    copy.configure(
+    urls = ",".join(f"{name}={peer_url_for(address)}" for address, name in proposal.initial_members)
+    node.write_member_config(
         {
             "initial-cluster": urls,
             "initial-cluster-state": "new",
-            "initial-cluster-token": charter.token,
+            "initial-cluster-token": proposal.token,
         }
     )
-    copy.programs.report("reason", "the first members are starting")
-    user, password = copy.access.user, copy.access.password
-    with tempfile.TemporaryDirectory() as folder:  # the path of a socket must be short
-        private = f"unix://{folder}/kvorum"
-        settings = private_settings(copy.home.config, private) | QUICK_LOGINS
+    node.apps.report("reason", "the first members are starting")
+    user, password = node.access.user, node.access.password
+    with tempfile.TemporaryDirectory() as directory:  # the path of a socket must be short
+        socket_url = f"unix://{directory}/kvorum"
+        settings = (
+            load_settings_with_client_url(node.member_dir.config_file, socket_url)
+            | FAST_LOGIN_SETTINGS
+        )
         try:
-            with embed.run(**settings), Client(private, user=user, password=password) as client:
-                _make_users(client, copy.access)
-        except (MemberRemoved, AlreadyStarted):  # it was away for too long, or lost its data
-            copy.enter(CopyStage.SPARE)
+            with embed.run(**settings), Client(socket_url, user=user, password=password) as client:
+                _create_users_and_enable_auth(client, node.access)
+        except (
+            MemberRemovedError,
+            AlreadyBootstrappedError,
+        ):  # it was away for too long, or lost its data
+            node.enter_stage(NodeStage.STANDBY)
         else:
-            copy.enter(CopyStage.MEMBER)
+            node.enter_stage(NodeStage.MEMBER)
 
 
-def _make_users(client: Client, access: ClusterAccess) -> None:
+def _create_users_and_enable_auth(client: Client, access: ClusterAccess) -> None:
     """All founders do this at the same time, so each step may have been done already."""
     auth = client.auth
-    persist(partial(auth.add_role, "root"), errors.RoleAlreadyExist.message)
+    retry_request(partial(auth.add_role, "root"), errors.RoleAlreadyExist.message)
     # etcd requires the user root. Nobody needs its password, which an operator can change.
     for name, password in (("root", secrets.token_hex(16)), (access.user, access.password)):
-        persist(partial(auth.add_user, name, password=password), errors.UserAlreadyExist.message)
-        persist(partial(auth.grant_role, name, "root"), "")
-    persist(auth.enable, "")
+        retry_request(
+            partial(auth.add_user, name, password=password), errors.UserAlreadyExist.message
+        )
+        retry_request(partial(auth.grant_role, name, "root"), "")
+    retry_request(auth.enable, "")

@@ -16,173 +16,195 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, cast
 
-from kvorum.commands.copies.addresses import MOST_COPIES, PORTS, place_of, url_of
-from kvorum.commands.copies.agreement import Charter, CopyStage, CopyState, Greeting, Greetings
-from kvorum.commands.up.authority import issue
-from kvorum.commands.up.certificates import authority_of
-from kvorum.commands.up.errors import Trouble
-from kvorum.commands.up.home import Home, write
-from kvorum.common.net.accepting import BACKLOG, has_spare_files
-from kvorum.common.net.credentials import Credentials
-from kvorum.common.net.tls.acceptor import Acceptor
-from kvorum.common.net.tls.rules import BadCredentials, Rules
+from kvorum.commands.copies.addresses import (
+    MAX_NODES,
+    PORTS_PER_NODE,
+    client_url_for,
+    resolve_listen_addresses,
+)
+from kvorum.commands.copies.agreement import (
+    BootstrapProposal,
+    NodeStage,
+    NodeStatus,
+    PeerStatuses,
+    PersistentNodeState,
+)
+from kvorum.commands.up.authority import issue_member_certificate
+from kvorum.commands.up.certificates import load_ca
+from kvorum.commands.up.errors import SetupError
+from kvorum.commands.up.home import MemberDir, write_private_file
+from kvorum.common.net.accepting import LISTEN_BACKLOG, has_enough_free_fds
+from kvorum.common.net.credentials import TlsCredentials
+from kvorum.common.net.tls.acceptor import TlsAcceptor
+from kvorum.common.net.tls.rules import TlsConfig, TlsConfigError
 
-_SECONDS: Final = 1.0
+_STEP_TIMEOUT_SECONDS: Final = 1.0
 """How long each step of an exchange may take."""
-_MOST_BYTES: Final = 1 << 16
-"""The maximum length of a greeting. A charter for `MOST_COPIES` long host names has 25 KB."""
-_SPARE_FILES: Final = 200
+_MAX_STATUS_BYTES: Final = 1 << 16
+"""The maximum length of a greeting. A charter for `MAX_NODES` long host names has 25 KB."""
+_RESERVED_FDS: Final = 200
 """File descriptors that callers must leave for the member, which runs in the same process."""
 _SERVER_NAME: Final = "localhost"
 """The name in every copy's certificate. The greeting contains the address."""
-_RECENT: Final = 3.0
+_STANDBY_TTL_SECONDS: Final = 3.0
 """How long a spare counts as running after its last call, in seconds. It calls every second."""
-_CERTIFICATE_USE: Final = 86400.0
+_CERT_RENEWAL_SECONDS: Final = 86400.0
 """Seconds after which a new certificate is issued, long before the old one expires."""
-_RENEWAL_CHECK: Final = 1.0
+_RENEWAL_POLL_SECONDS: Final = 1.0
 
 
-class Greeter:
-    """Answers the other copies with the result of ``own``, and asks them. Raises Trouble if the
+class StatusExchanger:
+    """Answers the other copies with the result of ``get_status``, and asks them. Raises Trouble if the
     port is not available."""
 
-    def __init__(self, home: Home, own: Callable[[], Greeting]) -> None:
-        self._home = home
-        self._own = own
+    def __init__(self, member_dir: MemberDir, get_status: Callable[[], NodeStatus]) -> None:
+        self._member_dir = member_dir
+        self._get_status = get_status
         self._lock = threading.Lock()
-        path = os.path.join(os.path.dirname(home.certificate), "greeting.pem")
-        self._rules = Rules(path, path, home.authority, min_version="TLS1.3")
-        self._issue()
-        self._calling = Credentials(self._rules)
-        self._answering = Credentials(self._rules, accepting=True)
-        self._spares: dict[str, tuple[float, Greeting]] = {}
+        path = os.path.join(os.path.dirname(member_dir.cert_file), "greeting.pem")
+        self._tls_policy = TlsConfig(path, path, member_dir.ca_cert_file, min_version="TLS1.3")
+        self._issue_certificate()
+        self._client_credentials = TlsCredentials(self._tls_policy)
+        self._server_credentials = TlsCredentials(self._tls_policy, server_side=True)
+        self._standbys: dict[str, tuple[float, NodeStatus]] = {}
         """When each spare of this cluster last called, and its greeting."""
-        self._pool = ThreadPoolExecutor(MOST_COPIES, "greet")
-        serving = self._serve(_listen(own().address))
+        self._pool = ThreadPoolExecutor(MAX_NODES, "greet")
+        serving = self._serve(_open_status_listener(get_status().address))
         threading.Thread(target=asyncio.run, args=(serving,), name="greet", daemon=True).start()
 
-    def greet(self, addresses: Iterable[str]) -> Greetings:
+    def exchange_with_all(self, addresses: Iterable[str]) -> PeerStatuses:
         """Exchange greetings with these copies, all at once."""
-        others = sorted(set(addresses) - {self._own().address})
-        return dict(zip(others, self._pool.map(self._greet, others), strict=True))
+        others = sorted(set(addresses) - {self._get_status().address})
+        return dict(zip(others, self._pool.map(self._exchange_with, others), strict=True))
 
-    def spares(self) -> dict[str, Greeting]:
+    def get_live_standbys(self) -> dict[str, NodeStatus]:
         """Return the greetings of the spares that have called recently, by address."""
         with self._lock:
-            since = time.monotonic() - _RECENT
-            self._spares = {key: call for key, call in self._spares.items() if call[0] > since}
-            return {address: greeting for address, (_, greeting) in self._spares.items()}
+            since = time.monotonic() - _STANDBY_TTL_SECONDS
+            self._standbys = {
+                key: entry for key, entry in self._standbys.items() if entry[0] > since
+            }
+            return {address: status for address, (_, status) in self._standbys.items()}
 
-    def _greet(self, address: str) -> Greeting | str:
-        url = url_of(address)
+    def _exchange_with(self, address: str) -> NodeStatus | str:
+        url = client_url_for(address)
         try:
             with (
-                socket.create_connection((url.host, url.port + PORTS - 1), _SECONDS) as plain,
-                self._calling.context.wrap_socket(plain, server_hostname=_SERVER_NAME) as line,
-                line.makefile("rb") as file,
+                socket.create_connection(
+                    (url.host, url.port + PORTS_PER_NODE - 1), _STEP_TIMEOUT_SECONDS
+                ) as sock,
+                self._client_credentials.context.wrap_socket(
+                    sock, server_hostname=_SERVER_NAME
+                ) as tls_socket,
+                tls_socket.makefile("rb") as file,
             ):
-                line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                line.sendall(self._encode())
-                other = _parse(file.readline(_MOST_BYTES))
+                tls_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                tls_socket.sendall(self._encode_status())
+                other = _parse_status(file.readline(_MAX_STATUS_BYTES))
         except ssl.SSLCertVerificationError as error:
             return f"has a different secret, or a wrong clock ({error.verify_message})"
         except (OSError, ValueError):
-            return f"is not responding on port {url.port + PORTS - 1}"
+            return f"is not responding on port {url.port + PORTS_PER_NODE - 1}"
         return other if other.address == address else f"calls itself {other.address}"
 
     async def _serve(self, listener: socket.socket) -> None:
         """Answer greetings. A connection costs next to nothing until it has shown a certificate."""
-        acceptor = Acceptor(self._answering, "greeting")
-        protocols = acceptor.accept(
-            lambda: _Answer(self._answer), partial(has_spare_files, spare=_SPARE_FILES)
+        acceptor = TlsAcceptor(self._server_credentials, "greeting")
+        protocols = acceptor.wrap_protocol_factory(
+            lambda: _StatusServerProtocol(self._handle_status),
+            partial(has_enough_free_fds, reserved=_RESERVED_FDS),
         )
-        await asyncio.get_running_loop().create_server(protocols, sock=listener, backlog=BACKLOG)
+        await asyncio.get_running_loop().create_server(
+            protocols, sock=listener, backlog=LISTEN_BACKLOG
+        )
         while True:
-            await asyncio.sleep(_RENEWAL_CHECK)
-            with suppress(OSError, BadCredentials):  # the old certificate is valid for long
-                self._renew()
+            await asyncio.sleep(_RENEWAL_POLL_SECONDS)
+            with suppress(OSError, TlsConfigError):  # the old certificate is valid for long
+                self._renew_certificate()
 
-    def _answer(self, line: bytes) -> bytes:
-        self._note(_parse(line))
-        return self._encode()
+    def _handle_status(self, line: bytes) -> bytes:
+        self._record_standby(_parse_status(line))
+        return self._encode_status()
 
-    def _note(self, caller: Greeting) -> None:
-        self.spares()  # forget those that have stopped
-        is_ours = caller.state.cluster == self._own().state.cluster
+    def _record_standby(self, caller: NodeStatus) -> None:
+        self.get_live_standbys()  # forget those that have stopped
+        is_same_cluster = caller.state.cluster == self._get_status().state.cluster
         with self._lock:
-            has_room = caller.address in self._spares or len(self._spares) < MOST_COPIES
-            if is_ours and caller.state.stage is CopyStage.SPARE and has_room:
-                self._spares[caller.address] = time.monotonic(), caller
+            has_capacity = caller.address in self._standbys or len(self._standbys) < MAX_NODES
+            if is_same_cluster and caller.state.stage is NodeStage.STANDBY and has_capacity:
+                self._standbys[caller.address] = time.monotonic(), caller
 
-    def _encode(self) -> bytes:
-        own = self._own()
-        return f"{json.dumps(own._asdict() | {'state': state_to_json(own.state)})}\n".encode()
+    def _encode_status(self) -> bytes:
+        status = self._get_status()
+        return f"{json.dumps(status._asdict() | {'state': state_to_json(status.state)})}\n".encode()
 
-    def _issue(self) -> None:
-        authority, name = authority_of(self._home), self._own().state.name
-        write(self._rules.cert_file, issue(authority, name, [_SERVER_NAME]))
-        self._issued = time.time()
+    def _issue_certificate(self) -> None:
+        ca, name = load_ca(self._member_dir), self._get_status().state.name
+        write_private_file(
+            self._tls_policy.cert_file, issue_member_certificate(ca, name, [_SERVER_NAME])
+        )
+        self._issued_at = time.time()
 
-    def _renew(self) -> None:
-        if abs(time.time() - self._issued) > _CERTIFICATE_USE:
-            self._issue()
-        self._calling.look()
-        self._answering.look()
+    def _renew_certificate(self) -> None:
+        if abs(time.time() - self._issued_at) > _CERT_RENEWAL_SECONDS:
+            self._issue_certificate()
+        self._client_credentials.reload_if_changed()
+        self._server_credentials.reload_if_changed()
 
 
-class _Answer(asyncio.Protocol):
+class _StatusServerProtocol(asyncio.Protocol):
     """Responds to one greeting, from a caller that has shown a certificate."""
 
-    def __init__(self, answer: Callable[[bytes], bytes]) -> None:
-        self._answer = answer
+    def __init__(self, handler: Callable[[bytes], bytes]) -> None:
+        self._handler = handler
         self._received = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        asyncio.get_running_loop().call_later(2 * _SECONDS, self._transport.abort)
+        asyncio.get_running_loop().call_later(2 * _STEP_TIMEOUT_SECONDS, self._transport.abort)
 
     def data_received(self, data: bytes) -> None:
         self._received += data
-        if b"\n" in data or len(self._received) > _MOST_BYTES:
+        if b"\n" in data or len(self._received) > _MAX_STATUS_BYTES:
             with suppress(ValueError):
-                self._transport.write(self._answer(self._received))
+                self._transport.write(self._handler(self._received))
             self._transport.close()
 
 
-def _listen(address: str) -> socket.socket:
+def _open_status_listener(address: str) -> socket.socket:
     """Listen for greetings, after checking that the member's ports are available, too."""
-    url = place_of(address).listens
+    url = resolve_listen_addresses(address).listen_url
     family = socket.AF_INET6 if ":" in url.host else socket.AF_INET
-    *others, last = range(url.port, url.port + PORTS)
+    *others, last = range(url.port, url.port + PORTS_PER_NODE)
     try:
         for port in others:
             socket.create_server((url.host, port), family=family).close()
         return socket.create_server((url.host, last), family=family)
     except OSError as error:
-        raise Trouble(
+        raise SetupError(
             f"cannot listen on ports {url.port} to {last} of {url.host}:"
             f" {os.strerror(error.errno or 0).lower()}"
         ) from None
 
 
-def _parse(line: bytes) -> Greeting:
+def _parse_status(line: bytes) -> NodeStatus:
     """Parse a greeting. Fields of later releases are ignored. Raises ValueError."""
-    found = json.loads(line)
+    data = json.loads(line)
     try:
-        known = Greeting(**{name: found[name] for name in Greeting._fields if name in found})
-        return known._replace(state=state_from_json(found["state"]), view=tuple(known.view))
+        status = NodeStatus(**{name: data[name] for name in NodeStatus._fields if name in data})
+        return status._replace(state=state_from_json(data["state"]), view=tuple(status.view))
     except (KeyError, TypeError) as error:
         raise ValueError(f"invalid greeting: {error}") from None
 
 
-def state_to_json(state: CopyState) -> dict[str, Any]:
+def state_to_json(state: PersistentNodeState) -> dict[str, Any]:
     return state._asdict() | {"charter": state.charter and state.charter._asdict()}
 
 
-def state_from_json(found: Any) -> CopyState:
+def state_from_json(data: Any) -> PersistentNodeState:
     """Raises KeyError, TypeError or ValueError if the value is invalid."""
-    charter = found["charter"]
-    if charter is not None:
-        copies = tuple((address, name) for address, name in charter["copies"])
-        charter = Charter(charter["token"], copies, charter["members"])
-    return CopyState(found["name"], CopyStage(found["stage"]), found["cluster"], charter)
+    proposal = data["charter"]
+    if proposal is not None:
+        nodes = tuple((address, name) for address, name in proposal["copies"])
+        proposal = BootstrapProposal(proposal["token"], nodes, proposal["members"])
+    return PersistentNodeState(data["name"], NodeStage(data["stage"]), data["cluster"], proposal)

@@ -1,7 +1,7 @@
 """The connections to the programs that use this member. `kvorum.embed.joined` is their other end.
 
 The program that started this process is connected to standard input. Others, such as the further
-workers of a web server, connect to a Unix socket in the data directory. Each sends its `JoinOrders`
+workers of a web server, connect to a Unix socket in the data directory. Each sends its `JoinOptions`
 first, so that the secret is in neither the command line nor the environment. Any further line means
 that it leaves. This process sends reports. Each message is one line of JSON.
 """
@@ -20,164 +20,176 @@ from contextlib import ExitStack, suppress
 from select import POLLOUT, poll
 from typing import Final, NoReturn
 
-from kvorum.commands.up.errors import Trouble
-from kvorum.embed.orders import STOP_SECONDS, JoinOrders, pid_namespace, read_lines, socket_path
+from kvorum.commands.up.errors import SetupError
+from kvorum.embed.orders import (
+    STOP_TIMEOUT_SECONDS,
+    JoinOptions,
+    get_pid_namespace,
+    read_lines,
+    short_socket_path,
+)
 
-_LOOK_SECONDS: Final = 0.05
+_POLL_SECONDS: Final = 0.05
 """The interval between two checks of whether a handover has finished."""
-_QUIET_SECONDS: Final = 3.0
+_MIN_REPORTED_WAIT_SECONDS: Final = 3.0
 """Waits that are shorter than this are normal, and are not reported."""
-_STATE: Final = ("process", "cluster", "access", "reason", "waiting", "ready")
+_REPLAYED_REPORT_KINDS: Final = ("process", "cluster", "access", "reason", "waiting", "ready")
 """The kinds of reports that a program receives when it connects, in order."""
 
 
-class Programs:
+class AppConnections:
     """The programs that have called `kvorum.embed.join` for this directory. This process stops when
     the last of them has left or exited."""
 
     def __init__(self) -> None:
         first = socket.socket(fileno=os.dup(0))
         first.setblocking(True)  # gevent creates non-blocking sockets
-        with open(os.devnull, "rb") as nothing:  # the member's children must not keep it open
-            os.dup2(nothing.fileno(), 0)
+        with open(os.devnull, "rb") as devnull:  # the member's children must not keep it open
+            os.dup2(devnull.fileno(), 0)
         lines = read_lines(first)
-        orders = _parse(next(lines, b""))
-        if orders is None:
+        options = _parse_join_options(next(lines, b""))
+        if options is None:
             sys.exit()
-        self.orders = orders
+        self.options = options
         """Those of the program that started last, so that a reload can change them."""
-        self.is_needed: Callable[[], bool] = lambda: False
+        self.is_member_needed: Callable[[], bool] = lambda: False
         """Whether the cluster is about to change, and needs this member until then."""
-        self._left = threading.Event()
+        self._all_left = threading.Event()
         self._lock = threading.RLock()
-        self._connections = {first: orders}
-        self._socket = ExitStack()
+        self._connections = {first: options}
+        self._socket_cleanup = ExitStack()
         """Removes the Unix socket."""
-        self._last: dict[str, object] = {}
-        self._waits_since = 0.0
-        self.report("process", [os.getpid(), pid_namespace()])
-        _in_thread(self._follow, first, lines)
+        self._last_reports: dict[str, object] = {}
+        self._waiting_since = 0.0
+        self.report("process", [os.getpid(), get_pid_namespace()])
+        _start_daemon_thread(self._wait_for_disconnect, first, lines)
 
     @property
-    def leaves(self) -> bool:
+    def is_leaving(self) -> bool:
         """Whether the last program has reached the end of its ``with`` block, or has exited."""
-        return self._left.is_set()
+        return self._all_left.is_set()
 
-    def wait_until_left(self, seconds: float) -> None:
-        self._left.wait(seconds)
+    def wait_until_all_left(self, timeout: float) -> None:
+        self._all_left.wait(timeout)
 
-    def listen(self, check: Callable[[JoinOrders], None]) -> None:
+    def listen(self, check: Callable[[JoinOptions], None]) -> None:
         """Accept further programs, unless ``check`` raises Trouble for them. The directory must be
         locked."""
         listener = socket.socket(socket.AF_UNIX)
         try:
-            path = self._socket.enter_context(socket_path(self.orders.data_dir))
+            path = self._socket_cleanup.enter_context(short_socket_path(self.options.data_dir))
             with suppress(FileNotFoundError):
                 os.unlink(path)
             listener.bind(path)
-            self._socket.callback(os.unlink, path)
+            self._socket_cleanup.callback(os.unlink, path)
             os.chmod(path, 0o600)
         except OSError as error:  # a single program does not need it
             self.report("warning", f"other processes cannot share this member: {error}")
             return
         listener.listen()
-        _in_thread(self._accept, listener, check)
+        _start_daemon_thread(self._accept_connections, listener, check)
 
     def report(self, kind: str, value: object) -> None:
         """Send a report to all programs, unless it repeats the previous one of its kind."""
         with self._lock:
-            if self._last.get(kind) != value:
-                self._last[kind] = value
+            if self._last_reports.get(kind) != value:
+                self._last_reports[kind] = value
                 for connection in self._connections:
-                    _send(connection, kind, value)
+                    _send_report(connection, kind, value)
 
-    def confirm(self) -> None:
+    def report_serving(self) -> None:
         """Report that the member serves clients right now, except to programs that do not read."""
         with self._lock:
             for connection in self._connections:
                 poller = poll()
                 poller.register(connection, POLLOUT)
                 if poller.poll(0):
-                    _send(connection, "serves", True)
+                    _send_report(connection, "serves", True)
 
-    def waits(self, reason: str) -> None:
+    def report_waiting(self, reason: str) -> None:
         """Report what this copy is waiting for; empty if it no longer waits."""
         now = time.monotonic()
-        if reason != self._last.get("reason"):
-            self._waits_since = now
+        if reason != self._last_reports.get("reason"):
+            self._waiting_since = now
         self.report("reason", reason)
-        if now - self._waits_since >= _QUIET_SECONDS or not reason:
+        if now - self._waiting_since >= _MIN_REPORTED_WAIT_SECONDS or not reason:
             self.report("waiting", reason)
 
-    def _accept(self, listener: socket.socket, check: Callable[[JoinOrders], None]) -> None:
-        while not self.leaves:
+    def _accept_connections(
+        self, listener: socket.socket, check: Callable[[JoinOptions], None]
+    ) -> None:
+        while not self.is_leaving:
             try:
-                _in_thread(self._admit, listener.accept()[0], check)
+                _start_daemon_thread(self._handle_connection, listener.accept()[0], check)
             except OSError:  # for example, there are too many open files
-                time.sleep(_LOOK_SECONDS)
+                time.sleep(_POLL_SECONDS)
         listener.close()
 
-    def _admit(self, connection: socket.socket, check: Callable[[JoinOrders], None]) -> None:
+    def _handle_connection(
+        self, connection: socket.socket, check: Callable[[JoinOptions], None]
+    ) -> None:
         with connection:
             lines = read_lines(connection)
-            if (orders := _parse(next(lines, b""))) is None:
+            if (options := _parse_join_options(next(lines, b""))) is None:
                 return
             try:
-                check(orders)
-            except Trouble as trouble:
-                _send(connection, "refused", str(trouble))
+                check(options)
+            except SetupError as error:
+                _send_report(connection, "refused", str(error))
                 return
             with self._lock:
-                if self.leaves:
+                if self.is_leaving:
                     return  # the program starts another process, which waits for this one
-                self._connections[connection] = orders
-                self._adopt_orders()
-                for kind in _STATE:
-                    if kind in self._last:
-                        _send(connection, kind, self._last[kind])
-            self._follow(connection, lines)
+                self._connections[connection] = options
+                self._adopt_newest_options()
+                for kind in _REPLAYED_REPORT_KINDS:
+                    if kind in self._last_reports:
+                        _send_report(connection, kind, self._last_reports[kind])
+            self._wait_for_disconnect(connection, lines)
 
-    def _adopt_orders(self) -> None:
+    def _adopt_newest_options(self) -> None:
         # A program that has been in a cluster must never help to create another one.
         connected = self._connections.values()
-        cluster = next((one.cluster for one in (self.orders, *connected) if one.cluster), "")
-        self.orders = max(connected, key=lambda one: one.started)._replace(cluster=cluster)
+        cluster = next(
+            (options.cluster for options in (self.options, *connected) if options.cluster), ""
+        )
+        self.options = max(connected, key=lambda options: options.started)._replace(cluster=cluster)
 
-    def _follow(self, connection: socket.socket, lines: Iterator[bytes]) -> None:
+    def _wait_for_disconnect(self, connection: socket.socket, lines: Iterator[bytes]) -> None:
         """Wait until a program leaves or exits."""
         has_exited = next(lines, None) is None
         with self._lock:
             if len(self._connections) > 1:
                 del self._connections[connection]
-                self._adopt_orders()
-                _send(connection, "released", True)
+                self._adopt_newest_options()
+                _send_report(connection, "released", True)
                 connection.close()
                 return
-            self._left.set()
+            self._all_left.set()
             self.report("stopping", True)
-        self._stop(0 if has_exited else self.orders.handover)
+        self._stop_process(0 if has_exited else self.options.handover)
 
-    def _stop(self, handover: float) -> NoReturn:
+    def _stop_process(self, handover_timeout: float) -> NoReturn:
         with suppress(OSError):
-            self._socket.close()
-        deadline = time.monotonic() + handover
-        while time.monotonic() < deadline and self.is_needed():
-            time.sleep(_LOOK_SECONDS)
+            self._socket_cleanup.close()
+        deadline = time.monotonic() + handover_timeout
+        while time.monotonic() < deadline and self.is_member_needed():
+            time.sleep(_POLL_SECONDS)
         # A running member hands over its leadership and closes its files.
         os.kill(os.getpid(), signal.SIGTERM)
-        time.sleep(STOP_SECONDS)
+        time.sleep(STOP_TIMEOUT_SECONDS)
         os._exit(1)
 
 
-def _parse(line: bytes) -> JoinOrders | None:
+def _parse_join_options(line: bytes) -> JoinOptions | None:
     """Parse a program's orders; None if it has sent none. Fields of later releases are ignored."""
     with suppress(ValueError, TypeError):
-        found = json.loads(line)
-        return JoinOrders(**{name: found[name] for name in JoinOrders._fields if name in found})
+        data = json.loads(line)
+        return JoinOptions(**{name: data[name] for name in JoinOptions._fields if name in data})
     return None
 
 
-def _send(connection: socket.socket, kind: str, value: object) -> None:
+def _send_report(connection: socket.socket, kind: str, value: object) -> None:
     """Send a report without waiting. A program that is hundreds of reports behind is disconnected,
     and receives the current state when it connects again."""
     line = f"{json.dumps([kind, value])}\n".encode()
@@ -188,5 +200,5 @@ def _send(connection: socket.socket, kind: str, value: object) -> None:
         connection.shutdown(socket.SHUT_RDWR)
 
 
-def _in_thread(function: Callable[..., object], *arguments: object) -> None:
+def _start_daemon_thread(function: Callable[..., object], *arguments: object) -> None:
     threading.Thread(target=function, args=arguments, name="program", daemon=True).start()

@@ -12,13 +12,13 @@ from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from kvorum.commands.up.authority import make_authority
-from kvorum.commands.up.certificates import authority_of
-from kvorum.commands.up.errors import Trouble
-from kvorum.commands.up.home import Home, write
+from kvorum.commands.up.authority import create_ca
+from kvorum.commands.up.certificates import load_ca
+from kvorum.commands.up.errors import SetupError
+from kvorum.commands.up.home import MemberDir, write_private_file
 
-_SALT: Final = b"kvorum embed.join 1"
-_COST: Final = 1 << 15
+_SCRYPT_SALT: Final = b"kvorum embed.join 1"
+_SCRYPT_COST: Final = 1 << 15
 """scrypt's N (RFC 7914): each guess takes 32 MiB and about 0.1 s. Never change this or the salt,
 because copies of different releases must derive the same keys."""
 _KEY_BYTES: Final = 31
@@ -26,7 +26,7 @@ _KEY_BYTES: Final = 31
 _PASSWORD_BYTES: Final = 16
 
 
-def install(home: Home, secret: str, *, is_bound: bool) -> str:
+def install_derived_credentials(member_dir: MemberDir, secret: str, *, is_bound: bool) -> str:
     """Write the CA's files, and return the password of the machines' user. Raises Trouble if the
     directory ``is_bound`` to a cluster that has another secret.
 
@@ -35,21 +35,21 @@ def install(home: Home, secret: str, *, is_bound: bool) -> str:
     """
     derived = hashlib.scrypt(
         bytes.fromhex(secret),
-        salt=_SALT,
-        n=_COST,
+        salt=_SCRYPT_SALT,
+        n=_SCRYPT_COST,
         r=8,
         p=1,
-        maxmem=2 * 1024 * _COST,
+        maxmem=2 * 1024 * _SCRYPT_COST,
         dklen=_KEY_BYTES + _PASSWORD_BYTES,
     )
     key = ec.derive_private_key(int.from_bytes(derived[:_KEY_BYTES]) + 1, ec.SECP256R1())
-    authority, present = make_authority(key), authority_of(home)
-    if present.key != authority.key or not present.certificate:
-        if is_bound and present.key not in ("", authority.key):
-            raise Trouble(
-                f"{home.folder} belongs to a cluster with a different secret: pass the secret that"
+    ca, existing = create_ca(key), load_ca(member_dir)
+    if existing.key != ca.key or not existing.certificate:
+        if is_bound and existing.key not in ("", ca.key):
+            raise SetupError(
+                f"{member_dir.path} belongs to a cluster with a different secret: pass the secret that"
                 " the cluster was created with"
             )
-        write(home.authority, authority.certificate)
-        write(home.authority_key, authority.key)
+        write_private_file(member_dir.ca_cert_file, ca.certificate)
+        write_private_file(member_dir.ca_key_file, ca.key)
     return derived[_KEY_BYTES:].hex()

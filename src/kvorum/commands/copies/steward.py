@@ -12,215 +12,253 @@ from typing import Final, NoReturn
 
 from kvorum.client.data import Member
 from kvorum.client.errors import Error
-from kvorum.commands.copies.addresses import address_of, peer_url_of
-from kvorum.commands.copies.agreement import CopyStage, Greeting, Greetings
-from kvorum.commands.copies.local import HURRY, ROUND, DirectClient, LocalCopy
-from kvorum.commands.copies.seats import (
-    AWAY,
-    HURRIED_PATIENCE,
-    Seat,
-    SeatChange,
-    next_change,
-    target_size,
+from kvorum.commands.copies.addresses import address_from_peer_url, peer_url_for
+from kvorum.commands.copies.agreement import NodeStage, NodeStatus, PeerStatuses
+from kvorum.commands.copies.local import (
+    FAST_POLL_SECONDS,
+    POLL_SECONDS,
+    FixedEndpointClient,
+    LocalNode,
 )
-from kvorum.commands.copies.waiting import no_majority, resizing
-from kvorum.commands.up.replacing import is_passing
+from kvorum.commands.copies.seats import (
+    REASON_DOWN_TOO_LONG,
+    URGENT_TIMEOUT_SECONDS,
+    MemberHealth,
+    MembershipChange,
+    compute_target_size,
+    plan_membership_change,
+)
+from kvorum.commands.copies.waiting import describe_quorum_wait, describe_resize
+from kvorum.commands.up.replacing import is_transient_error
 from kvorum.common.log import get_logger
 
-_GAP: Final = 5.0
+_MAX_OBSERVATION_GAP_SECONDS: Final = 5.0
 """After this many seconds without a round as leader, earlier observations no longer count: this
 process was paused, or another member was the leader."""
 
-REMOVED: Final = "this copy's member was removed from the cluster"
+REMOVED_MESSAGE: Final = "this copy's member was removed from the cluster"
 
 lg = get_logger()
 
 
-class Steward:
-    def __init__(self, copy: LocalCopy) -> None:
-        self._copy = copy
-        self._is_needed = True
-        self._orders = copy.orders
-        self._away_since: dict[int, float] = {}
-        self._led = 0.0
+class MembershipController:
+    def __init__(self, node: LocalNode) -> None:
+        self._node = node
+        self._is_member_needed = True
+        self._options = node.options
+        self._down_since: dict[int, float] = {}
+        self._last_led_at = 0.0
         """When the last round as leader ended."""
 
-    def is_needed(self) -> bool:
+    def is_member_needed(self) -> bool:
         """Whether the member must stay although its programs have left, because the cluster is
         about to change. This is assumed until it has been checked."""
-        return self._copy.serves and self._is_needed
+        return self._node.is_serving and self._is_member_needed
 
     def run(self) -> NoReturn:
         while True:
             is_busy = True
             try:
-                is_busy = self._round()
+                is_busy = self._reconcile()
             except (Error, OSError) as error:
-                if not (isinstance(error, Error) and is_passing(error)):
+                if not (isinstance(error, Error) and is_transient_error(error)):
                     lg.warn("cannot look after the cluster's members", error=error)
                     is_busy = False
-            if self._copy.programs.leaves:
-                time.sleep(HURRY)
+            if self._node.apps.is_leaving:
+                time.sleep(FAST_POLL_SECONDS)
             else:
-                self._copy.programs.wait_until_left(HURRY if is_busy else ROUND)
+                self._node.apps.wait_until_all_left(FAST_POLL_SECONDS if is_busy else POLL_SECONDS)
 
-    def _round(self) -> bool:
+    def _reconcile(self) -> bool:
         """Return whether a change is in progress."""
-        copy = self._copy
-        members = copy.members_from([copy.address])
-        own = self._own(members)
-        copy.serves = own is not None and not own.learner
+        node = self._node
+        members = node.fetch_members([node.address])
+        own = self._find_own_member(members)
+        node.is_serving = own is not None and not own.learner
         if own is None or own.learner:
-            self._ask_others()
+            self._check_own_membership()
             return True
-        if not copy.is_ready:
-            self._check_single_cluster(members)
-        client = copy.client([copy.address])
-        self._keep_address(client, own)
-        copy.announce(members)
-        if self._orders != copy.orders:  # a reloaded program may have another list
-            self._orders = copy.orders
-            copy.look_around()
-        if copy.programs.leaves:
-            self._is_needed = bool(self._pending_change(members, own))
-        elif not copy.is_ready and (reason := self._pending_change(members, own)):
-            copy.programs.waits(reason)
+        if not node.is_ready:
+            self._exit_if_split_brain(members)
+        client = node.get_client([node.address])
+        self._update_peer_url(client, own)
+        node.publish_endpoints(members)
+        if self._options != node.options:  # a reloaded program may have another list
+            self._options = node.options
+            node.poll_peers()
+        if node.apps.is_leaving:
+            self._is_member_needed = bool(self._describe_pending_change(members, own))
+        elif not node.is_ready and (reason := self._describe_pending_change(members, own)):
+            node.apps.report_waiting(reason)
         else:
-            copy.report_ready(len(members))
-        copy.programs.confirm()
+            node.report_ready(len(members))
+        node.apps.report_serving()
         if client.cluster.status()[0].leader != own.id:
-            return not copy.is_ready
-        others = copy.greeter.greet(copy.known)
+            return not node.is_ready
+        others = node.exchanger.exchange_with_all(node.member_addresses)
         decide = partial(
-            next_change,
-            self._seats(members, own, others),
+            plan_membership_change,
+            self._assess_members(members, own, others),
             leader=own.id,
-            patience=copy.orders.replace_after,
+            replace_after=node.options.replace_after,
         )
-        spares = copy.greeter.spares()
-        change = decide(copy.requests(members, {**spares, **others}))
+        standbys = node.exchanger.get_live_standbys()
+        change = decide(node.collect_node_preferences(members, {**standbys, **others}))
         if change is not None:
             # Only spares that this copy can call, too, can receive the data.
-            change = decide(copy.requests(members, {**copy.greeter.greet(spares), **others}))
+            change = decide(
+                node.collect_node_preferences(
+                    members, {**node.exchanger.exchange_with_all(standbys), **others}
+                )
+            )
         if change is None:
-            return not copy.is_ready
-        if change.reason == AWAY and self._works(change):
-            self._away_since.pop(change.id, None)
+            return not node.is_ready
+        if change.reason == REASON_DOWN_TOO_LONG and self._is_member_healthy(change):
+            self._down_since.pop(change.id, None)
         else:
-            self._carry_out(client, change)
+            self._apply_change(client, change)
         return True
 
-    def _check_single_cluster(self, members: list[Member]) -> None:
+    def _exit_if_split_brain(self, members: list[Member]) -> None:
         """Exit if another copy serves this cluster with other members. That happens if a directory
         was rolled back to before a handover. Only an operator knows which one it is."""
-        copy = self._copy
-        listed = {address_of(member.peer_urls[0]) for member in members}
-        for address in set(copy.serving(copy.look_around())) - listed:
-            theirs: set[int] = set()
-            with suppress(Error), DirectClient(copy.access, [address]) as client:
-                theirs = {member.id for member in client.cluster.members()}
+        node = self._node
+        listed = {address_from_peer_url(member.peer_urls[0]) for member in members}
+        for address in set(node.filter_serving_peers(node.poll_peers())) - listed:
+            remote_ids: set[int] = set()
+            with suppress(Error), FixedEndpointClient(node.access, [address]) as client:
+                remote_ids = {member.id for member in client.cluster.members()}
             # Ask again, because the members may just have changed.
-            ours = {member.id for member in copy.members_from([copy.address])}
-            if theirs and ours and theirs.isdisjoint(ours | {member.id for member in members}):
-                copy.programs.report(
+            local_ids = {member.id for member in node.fetch_members([node.address])}
+            if (
+                remote_ids
+                and local_ids
+                and remote_ids.isdisjoint(local_ids | {member.id for member in members})
+            ):
+                node.apps.report(
                     "lost",
                     f"the copy at {address} runs this cluster with other members, so its directory"
-                    f" or {copy.home.folder} was rolled back. Stop the outdated copy, move its"
+                    f" or {node.member_dir.path} was rolled back. Stop the outdated copy, move its"
                     " directory away, and start both",
                 )
                 os._exit(1)
 
-    def _pending_change(self, members: list[Member], own: Member) -> str:
+    def _describe_pending_change(self, members: list[Member], own: Member) -> str:
         """Describe what the leader is about to change; empty if it has no reason to. Until then, it
         is not safe to stop a copy. Waiting for `replace_after` does not count."""
-        copy = self._copy
-        others = {**copy.greeter.spares(), **copy.look_around()}
-        others[copy.address] = copy.greeting()
-        seats = [_seat(member, others, copy.state.cluster) for member in members]
-        seats = [one._replace(away=HURRIED_PATIENCE) if one.away else one for one in seats]
-        requests = copy.requests(members, others)
-        if next_change(seats, requests, leader=own.id, patience=math.inf) is None:
+        node = self._node
+        others = {**node.exchanger.get_live_standbys(), **node.poll_peers()}
+        others[node.address] = node.build_status()
+        healths = [_assess_member_health(member, others, node.state.cluster) for member in members]
+        healths = [
+            health._replace(downtime=URGENT_TIMEOUT_SECONDS) if health.downtime else health
+            for health in healths
+        ]
+        preferences = node.collect_node_preferences(members, others)
+        if (
+            plan_membership_change(healths, preferences, leader=own.id, replace_after=math.inf)
+            is None
+        ):
             return ""
-        return resizing(sum(not one.learner for one in seats), target_size(seats, requests))
+        return describe_resize(
+            sum(not health.learner for health in healths), compute_target_size(healths, preferences)
+        )
 
-    def _works(self, change: SeatChange) -> bool:
+    def _is_member_healthy(self, change: MembershipChange) -> bool:
         """Whether a member is in contact with the majority, although its copy does not greet.
         Anyone who can open connections can delay the greetings."""
-        with suppress(Error), DirectClient(self._copy.access, [change.address]) as client:
+        with suppress(Error), FixedEndpointClient(self._node.access, [change.address]) as client:
             client.cluster.members()  # only a majority can confirm the list
             return any(status.member == change.id for status in client.cluster.status())
         return False
 
-    def _own(self, members: list[Member]) -> Member | None:
+    def _find_own_member(self, members: list[Member]) -> Member | None:
         """Return this copy's member. Until its first start is complete, it has no name."""
-        name, url = self._copy.state.name, peer_url_of(self._copy.address)
+        name, url = self._node.state.name, peer_url_for(self._node.address)
         return next(
-            (one for one in members if one.name == name or (not one.name and url in one.peer_urls)),
+            (
+                member
+                for member in members
+                if member.name == name or (not member.name and url in member.peer_urls)
+            ),
             None,
         )
 
-    def _ask_others(self) -> None:
+    def _check_own_membership(self) -> None:
         """Find out why the member does not serve. It cannot learn of its removal by itself if all
         the members that it knows have been replaced, too."""
-        copy = self._copy
-        serving = copy.serving(copy.look_around())
-        members = copy.members_from(serving)
-        own = self._own(members)
-        copy.programs.waits("this copy's member is catching up" if members else no_majority(copy))
+        node = self._node
+        serving = node.filter_serving_peers(node.poll_peers())
+        members = node.fetch_members(serving)
+        own = self._find_own_member(members)
+        node.apps.report_waiting(
+            "this copy's member is catching up" if members else describe_quorum_wait(node)
+        )
         if own is not None:
-            self._keep_address(copy.client(serving), own)
+            self._update_peer_url(node.get_client(serving), own)
         elif members:
             lg.warn("this member was removed from its cluster while it was away")
-            copy.enter(CopyStage.SPARE)
-            copy.programs.report("restart", REMOVED)
+            node.enter_stage(NodeStage.STANDBY)
+            node.apps.report("restart", REMOVED_MESSAGE)
             os._exit(0)
 
-    def _keep_address(self, client: DirectClient, own: Member) -> None:
+    def _update_peer_url(self, client: FixedEndpointClient, own: Member) -> None:
         """Tell the cluster if this copy has a new address."""
-        url = peer_url_of(self._copy.address)
+        url = peer_url_for(self._node.address)
         if url not in own.peer_urls:
             client.cluster.update_member(own.id, url)
 
-    def _seats(self, members: list[Member], own: Member, others: Greetings) -> list[Seat]:
+    def _assess_members(
+        self, members: list[Member], own: Member, others: PeerStatuses
+    ) -> list[MemberHealth]:
         """The greetings must be newer than the list of members: a copy that has no member after it
         was listed with one has really lost it."""
-        copy = self._copy
-        earlier = self._away_since if time.monotonic() - self._led < _GAP else {}
-        others = {**others, copy.address: copy.greeting()}
+        node = self._node
+        earlier = (
+            self._down_since
+            if time.monotonic() - self._last_led_at < _MAX_OBSERVATION_GAP_SECONDS
+            else {}
+        )
+        others = {**others, node.address: node.build_status()}
         now = time.monotonic()
-        self._away_since, self._led, seats = {}, now, []
+        self._down_since, self._last_led_at, healths = {}, now, []
         for member in members:
-            seat = _seat(member, others, copy.state.cluster)
-            if seat.away and member is not own:
-                since = self._away_since[member.id] = earlier.get(member.id, now - HURRY)
-                seat = seat._replace(away=now - since)
-            seats.append(seat)
-        return seats
+            health = _assess_member_health(member, others, node.state.cluster)
+            if health.downtime and member is not own:
+                since = self._down_since[member.id] = earlier.get(
+                    member.id, now - FAST_POLL_SECONDS
+                )
+                health = health._replace(downtime=now - since)
+            healths.append(health)
+        return healths
 
-    def _carry_out(self, client: DirectClient, change: SeatChange) -> None:
+    def _apply_change(self, client: FixedEndpointClient, change: MembershipChange) -> None:
         cluster = client.cluster
-        if change.verb == "add":
-            cluster.add_member(peer_url_of(change.address), learner=True)
-        elif change.verb == "promote":
+        if change.action == "add":
+            cluster.add_member(peer_url_for(change.address), learner=True)
+        elif change.action == "promote":
             cluster.promote_member(change.id)
-        elif change.verb == "remove":
+        elif change.action == "remove":
             cluster.remove_member(change.id)
         else:
             cluster.move_leader(change.id)
-        text = f"{change.verb} {change.address}: {change.reason}"
+        text = f"{change.action} {change.address}: {change.reason}"
         lg.info("changed the cluster's members", change=text)
-        self._copy.programs.report("changed", text)
+        self._node.apps.report("changed", text)
 
 
-def _seat(member: Member, others: Greetings, cluster: str) -> Seat:
+def _assess_member_health(member: Member, others: PeerStatuses, cluster: str) -> MemberHealth:
     """Return what one greeting says about a member. ``away`` is 1 if it is not working."""
-    address = address_of(member.peer_urls[0])
-    seat, other = Seat(member.id, address, member.learner, away=1.0), others.get(address)
-    if not isinstance(other, Greeting) or other.state.cluster != cluster:
-        return seat
-    is_invited = member.learner and not member.name
-    if other.state.stage is CopyStage.SPARE and not is_invited:
-        return seat._replace(is_lost=True)
+    address = address_from_peer_url(member.peer_urls[0])
+    health, other = (
+        MemberHealth(member.id, address, member.learner, downtime=1.0),
+        others.get(address),
+    )
+    if not isinstance(other, NodeStatus) or other.state.cluster != cluster:
+        return health
+    is_unstarted_learner = member.learner and not member.name
+    if other.state.stage is NodeStage.STANDBY and not is_unstarted_learner:
+        return health._replace(has_lost_data=True)
     is_same = member.name in ("", other.state.name)
-    works = is_same and (other.serves or member.learner)
-    return seat._replace(away=0.0 if works else 1.0, leaves=is_same and other.leaves)
+    is_healthy = is_same and (other.serves or member.learner)
+    return health._replace(downtime=0.0 if is_healthy else 1.0, is_leaving=is_same and other.leaves)

@@ -13,218 +13,245 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvorum.commands.tools.errors import BAD_ARGUMENTS, Failure
+from kvorum.commands.tools.errors import EXIT_BAD_ARGS, CommandError
 from kvorum.commands.tools.options import Invocation
-from kvorum.commands.tools.progress import Bar
+from kvorum.commands.tools.progress import ProgressBar
 from kvorum.common.bolt.errors import BoltError
 from kvorum.sidecar.backup.archive import Archive
-from kvorum.sidecar.backup.assembled import AssembledView
-from kvorum.sidecar.backup.errors import ArchiveError, BackupError, NotCovered
-from kvorum.sidecar.backup.listing import Listing, look
-from kvorum.sidecar.backup.loading import BackupLoader
-from kvorum.sidecar.backup.moment import find, read_moment
-from kvorum.sidecar.backup.names import Backup, shown
-from kvorum.sidecar.backup.signing import is_key
-from kvorum.sidecar.backup.timelines import Chain, Timeline, chain_to, present, timelines, twins
+from kvorum.sidecar.backup.assembled import MergedBackupView
+from kvorum.sidecar.backup.errors import ArchiveError, BackupError, NoMatchingBackupError
+from kvorum.sidecar.backup.listing import BackupListing, list_backups
+from kvorum.sidecar.backup.loading import BackupDownloader
+from kvorum.sidecar.backup.moment import parse_revision_or_time, resolve_restore_point
+from kvorum.sidecar.backup.names import BackupObject, format_time
+from kvorum.sidecar.backup.signing import is_public_key
+from kvorum.sidecar.backup.timelines import (
+    RestoreChain,
+    Timeline,
+    detect_cluster_id_conflict,
+    exclude_future_backups,
+    find_restore_chain,
+    group_into_timelines,
+)
 
-WantedMoment = int | datetime | None
-_FORGEABLE: Final = (
+RevisionOrTime = int | datetime | None
+_UNSIGNED_HINT: Final = (
     "There are unsigned backups, but anyone who can write to the archive can forge them. To use"
     " them anyway, add --unsigned"
 )
 
 
-class FoundMoment(NamedTuple):
+class RestorePoint(NamedTuple):
     """A revision in an archive, and the files to load for it."""
 
     timeline: Timeline
-    chain: Chain
+    chain: RestoreChain
     revision: int
 
     @property
     def size(self) -> int:
         """The number of bytes to load."""
-        return sum(one.size for one in (self.chain.full, *self.chain.changes))
+        return sum(backup.size for backup in (self.chain.full, *self.chain.changes))
 
 
-class OpenArchive:
-    """An archive that a command reads. Its files are downloaded to ``folder``.
+class BackupArchiveReader:
+    """An archive that a command reads. Its files are downloaded to ``directory``.
 
     Backups that are signed with a trusted key are preferred. Others are only used if there are no
     signed ones, or with ``--unsigned``.
     """
 
-    def __init__(self, url: str, call: Invocation, folder: Path) -> None:
-        keys = [key for key in call["signed-by"].replace(" ", "").split(",") if key]
+    def __init__(self, url: str, invocation: Invocation, directory: Path) -> None:
+        keys = [key for key in invocation["signed-by"].replace(" ", "").split(",") if key]
         for key in keys:
-            if not is_key(key):
-                raise Failure(
+            if not is_public_key(key):
+                raise CommandError(
                     f'"{key}" is not a valid public key: expected 64 hexadecimal digits',
-                    BAD_ARGUMENTS,
+                    EXIT_BAD_ARGS,
                 )
-        self.archive = Archive(url, identity=call["identity"], signed_by=keys)
-        self._cluster, self._timeline = _cluster(call["cluster-id"])
-        self._takes_unsigned = call["unsigned"]
-        self._bar = Bar("loaded", "B")
-        self._left = 0
-        self.loader = BackupLoader(self.archive, folder, loaded=self._loaded)
+        self.archive = Archive(url, identity=invocation["identity"], signed_by=keys)
+        self._cluster, self._timeline = _parse_cluster_id(invocation["cluster-id"])
+        self._accepts_unsigned = invocation["unsigned"]
+        self._bar = ProgressBar("loaded", "B")
+        self._remaining_bytes = 0
+        self.loader = BackupDownloader(self.archive, directory, on_downloaded=self._on_downloaded)
 
-    def find(self, text: str) -> FoundMoment:
+    def find_restore_point(self, text: str) -> RestorePoint:
         """Find the revision for a time or a revision that a user typed; the newest if the text is
         empty."""
-        moment = read_moment(text, datetime.now(UTC)) if text else None
-        return asyncio.run(self._find(self._cluster, moment))
+        target = parse_revision_or_time(text, datetime.now(UTC)) if text else None
+        return asyncio.run(self._find_restore_point(self._cluster, target))
 
-    async def newest(self, cluster: int) -> Timeline:
+    async def find_newest_timeline(self, cluster: int) -> Timeline:
         """Return the timeline of a cluster with the newest data. Raises NotCovered."""
-        return (await self._find(cluster, None)).timeline
+        return (await self._find_restore_point(cluster, None)).timeline
 
-    async def _find(self, cluster: int, moment: WantedMoment) -> FoundMoment:
-        listing = await look(self.archive, cluster, limit=0)
+    async def _find_restore_point(self, cluster: int, target: RevisionOrTime) -> RestorePoint:
+        listing = await list_backups(self.archive, cluster, limit=0)
         # If no time is given, --unsigned means the newest of all backups.
-        if listing.signed and (moment or not self._takes_unsigned):
+        if listing.signed and (target or not self._accepts_unsigned):
             try:
-                found = await self._choose(listing.signed, moment)
-            except NotCovered as error:
-                if not listing.left_out:
+                point = await self._choose_restore_point(listing.signed, target)
+            except NoMatchingBackupError as error:
+                if not listing.omitted_count:
                     raise
-                if not self._takes_unsigned:
-                    raise NotCovered(f"{error}. {_FORGEABLE}") from None
+                if not self._accepts_unsigned:
+                    raise NoMatchingBackupError(f"{error}. {_UNSIGNED_HINT}") from None
             else:
-                self._tell_signer(listing)
-                return found
-        elif self.archive.keys and not self._takes_unsigned:
-            raise NotCovered(
-                f"no backup in this archive is signed with the given key. {_FORGEABLE}"
+                self._print_signer(listing)
+                return point
+        elif self.archive.trusted_keys and not self._accepts_unsigned:
+            raise NoMatchingBackupError(
+                f"no backup in this archive is signed with the given key. {_UNSIGNED_HINT}"
             )
-        listing = await look(self.archive, cluster)
-        if listing.left_out:
+        listing = await list_backups(self.archive, cluster)
+        if listing.omitted_count:
             raise BackupError(
                 "there are too many unsigned backups in this archive to choose from: more than"
                 f" {len(listing.unsigned)}"
             )
-        found = await self._choose(listing.signed + listing.unsigned, moment)
-        _warn("these backups are not signed, so anyone who can write to the archive can forge them")
-        return found
+        point = await self._choose_restore_point(listing.signed + listing.unsigned, target)
+        _print_warning(
+            "these backups are not signed, so anyone who can write to the archive can forge them"
+        )
+        return point
 
-    async def _choose(self, backups: list[Backup], moment: WantedMoment) -> FoundMoment:
+    async def _choose_restore_point(
+        self, backups: list[BackupObject], target: RevisionOrTime
+    ) -> RestorePoint:
         """Find a time or a revision in these backups. Backups that are dated in the future are only
         used if no other backup has the given revision or timeline."""
-        every = timelines(backups)
+        all_timelines = group_into_timelines(backups)
         if self._timeline:
-            every = [one for one in every if one.name == self._timeline]
-        written = every if self._timeline else present(every, time.time())
-        if not self._timeline and (why := twins(written)):
-            name = f"{written[-1].cluster:x}/TIMELINE"
-            raise BackupError(f"{why}. Choose one, such as --cluster-id={name}")
+            all_timelines = [
+                candidate for candidate in all_timelines if candidate.name == self._timeline
+            ]
+        eligible = (
+            all_timelines if self._timeline else exclude_future_backups(all_timelines, time.time())
+        )
+        if not self._timeline and (reason := detect_cluster_id_conflict(eligible)):
+            name = f"{eligible[-1].cluster:x}/TIMELINE"
+            raise BackupError(f"{reason}. Choose one, such as --cluster-id={name}")
         try:
-            timeline, revision = await find(written, moment, self.loader.changes)
-        except NotCovered:
-            if not isinstance(moment, int):
-                raise
-            timeline, revision = await find(every, moment, self.loader.changes)
-        # Changes from a time when a clock was ahead may be required to reach the revision.
-        whole = next(one for one in every if one.name == timeline.name)
-        if moment is None and whole.last > revision:
-            _warn(
-                f"ignoring backups up to revision {whole.last}, because they are dated in the"
-                f" future. If a clock was wrong, add --at {whole.last}"
+            timeline, revision = await resolve_restore_point(
+                eligible, target, self.loader.fetch_increment_metadata
             )
-        tested = max((one.last for one in whole.tests), default=0)
-        if moment is None and tested > whole.last:
-            _warn(f"backups are missing: the last test of this archive found revision {tested}")
-        return FoundMoment(whole, chain_to(whole, revision), revision)
+        except NoMatchingBackupError:
+            if not isinstance(target, int):
+                raise
+            timeline, revision = await resolve_restore_point(
+                all_timelines, target, self.loader.fetch_increment_metadata
+            )
+        # Changes from a time when a clock was ahead may be required to reach the revision.
+        full_timeline = next(
+            candidate for candidate in all_timelines if candidate.name == timeline.name
+        )
+        if target is None and full_timeline.last_revision > revision:
+            _print_warning(
+                f"ignoring backups up to revision {full_timeline.last_revision}, because they are dated in the"
+                f" future. If a clock was wrong, add --at {full_timeline.last_revision}"
+            )
+        tested = max((test.last for test in full_timeline.tests), default=0)
+        if target is None and tested > full_timeline.last_revision:
+            _print_warning(
+                f"backups are missing: the last test of this archive found revision {tested}"
+            )
+        return RestorePoint(full_timeline, find_restore_chain(full_timeline, revision), revision)
 
-    def _tell_signer(self, listing: Listing) -> None:
+    def _print_signer(self, listing: BackupListing) -> None:
         """Print which key has signed the backups, and warn about newer ones that are ignored."""
-        if not self.archive.keys:
+        if not self.archive.trusted_keys:
             sys.stderr.write(
-                f"The backups are signed with {listing.first_key}, the first key in this archive."
+                f"The backups are signed with {listing.oldest_key}, the first key in this archive."
                 " To accept only a key that you know, add --signed-by KEY\n"
             )
-        newest = max(one.time for one in listing.signed)
-        if listing.unsigned_until > newest:
-            _warn(
-                f"ignoring newer backups, up to {shown(listing.unsigned_until)} UTC, because they"
+        newest = max(backup.time for backup in listing.signed)
+        if listing.newest_unsigned_time > newest:
+            _print_warning(
+                f"ignoring newer backups, up to {format_time(listing.newest_unsigned_time)} UTC, because they"
                 " are not signed with this key or a key that it vouches for"
             )
 
-    def load(self, found: FoundMoment) -> Chain:
+    def download(self, point: RestorePoint) -> RestoreChain:
         """Load the files for a revision, and show the progress. Return the files."""
-        self._left = found.size
+        self._remaining_bytes = point.size
         try:
-            return asyncio.run(self.loader.load(found.timeline, found.revision))
+            return asyncio.run(self.loader.download_for_revision(point.timeline, point.revision))
         finally:
             self._bar.close()
 
-    def _loaded(self, size: int) -> None:
-        self._left = max(0, self._left - size)
-        self._bar.move(size, self._left)
+    def _on_downloaded(self, size: int) -> None:
+        self._remaining_bytes = max(0, self._remaining_bytes - size)
+        self._bar.advance(size, self._remaining_bytes)
 
 
-def _cluster(text: str) -> tuple[int, str]:
+def _parse_cluster_id(text: str) -> tuple[int, str]:
     """Parse a cluster ID, which may be followed by a timeline."""
     id, _, timeline = text.partition("/")
     try:
         return int(id, 16) if id else 0, timeline
     except ValueError:
-        raise Failure(f'"{text}" is not a valid cluster ID', BAD_ARGUMENTS) from None
+        raise CommandError(f'"{text}" is not a valid cluster ID', EXIT_BAD_ARGS) from None
 
 
-def _warn(text: str) -> None:
+def _print_warning(text: str) -> None:
     sys.stderr.write(f"Warning: {text}\n")
 
 
 @contextmanager
-def reported_backups() -> Iterator[None]:
-    """Turn errors about backups into a `Failure`."""
+def translate_backup_errors() -> Iterator[None]:
+    """Turn errors about backups into a `CommandError`."""
     try:
         yield
     except (BackupError, BoltError) as error:
-        raise Failure(str(error)) from None
+        raise CommandError(str(error)) from None
 
 
 @contextmanager
-def loading_folder(folder: Path) -> Iterator[Path]:
+def resumable_download_dir(directory: Path) -> Iterator[Path]:
     """Create a directory for downloaded files. It is deleted at the end, unless the connection to
     the archive fails or the command is interrupted: then the same command can continue. Errors
-    about backups become a `Failure`."""
+    about backups become a `CommandError`."""
     # Backups contain all keys and values, so other users of the machine must not read them.
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    stays = False
-    with reported_backups():
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    keep_files = False
+    with translate_backup_errors():
         try:
-            yield folder
+            yield directory
         except (ArchiveError, KeyboardInterrupt):
-            stays = any(folder.iterdir())
-            if stays:
+            keep_files = any(directory.iterdir())
+            if keep_files:
                 sys.stderr.write(
-                    f"To continue, run the same command again. It reuses the files in {folder}.\n"
+                    f"To continue, run the same command again. It reuses the files in {directory}.\n"
                 )
             raise
         finally:
-            if not stays:
-                shutil.rmtree(folder, ignore_errors=True)
+            if not keep_files:
+                shutil.rmtree(directory, ignore_errors=True)
 
 
 @contextmanager
-def open_archive(url: str, call: Invocation) -> Iterator[OpenArchive]:
+def open_archive(url: str, invocation: Invocation) -> Iterator[BackupArchiveReader]:
     """Open an archive, and delete all downloaded files at the end. Errors about backups become a
-    `Failure`."""
-    name = f"{call.path[0].name}-"
-    with reported_backups(), tempfile.TemporaryDirectory(prefix=name) as folder:
-        yield OpenArchive(url, call, Path(folder))
+    `CommandError`."""
+    name = f"{invocation.path[0].name}-"
+    with translate_backup_errors(), tempfile.TemporaryDirectory(prefix=name) as directory:
+        yield BackupArchiveReader(url, invocation, Path(directory))
 
 
 @contextmanager
-def open_moment(url: str, call: Invocation, prefix: bytes) -> Iterator[tuple[int, AssembledView]]:
+def open_archive_at_revision(
+    url: str, invocation: Invocation, prefix: bytes
+) -> Iterator[tuple[int, MergedBackupView]]:
     """Return the revision for ``--at``, and the keys with a prefix as of that revision."""
-    with open_archive(url, call) as archive:
-        found = archive.find(call["at"])
-        with archive.loader.opened(archive.load(found), found.revision, prefix) as view:
-            yield found.revision, view
+    with open_archive(url, invocation) as archive:
+        point = archive.find_restore_point(invocation["at"])
+        with archive.loader.open_merged_view(
+            archive.download(point), point.revision, prefix
+        ) as view:
+            yield point.revision, view
 
 
-def is_archive(text: str) -> bool:
+def is_archive_url(text: str) -> bool:
     """Whether a text is the URL of an archive, and not the path of a file."""
     return "://" in text

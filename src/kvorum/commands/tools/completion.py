@@ -11,20 +11,20 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from kvorum.commands.tools.errors import Failure, UsageError
+from kvorum.commands.tools.errors import CommandError, UsageError
 from kvorum.commands.tools.options import (
     BOOL,
     Command,
     Flag,
     Invocation,
-    by_spelling,
+    collect_flags,
     find_command,
-    flags_of,
+    index_flags,
     parse_flags,
 )
-from kvorum.commands.tools.program import load
+from kvorum.commands.tools.program import import_function
 
-_BASH: Final = """\
+_BASH_SCRIPT: Final = """\
 # Bash completion for TOOL: source <(TOOL completion bash)
 _TOOL() {
     local line word typed
@@ -42,7 +42,7 @@ _TOOL() {
 complete -o default -F _TOOL TOOL
 """
 
-_ZSH: Final = """\
+_ZSH_SCRIPT: Final = """\
 #compdef TOOL
 # Zsh completion for TOOL: source <(TOOL completion zsh), after compinit
 _TOOL() {
@@ -56,7 +56,7 @@ _TOOL() {
 compdef _TOOL TOOL
 """
 
-_FISH: Final = """\
+_FISH_SCRIPT: Final = """\
 # Fish completion for TOOL: TOOL completion fish | source
 function __TOOL_words
     set -l typed (commandline -opc) (commandline -ct)
@@ -70,7 +70,7 @@ end
 complete -c TOOL -f -a '(__TOOL_words)'
 """
 
-_POWERSHELL: Final = """\
+_POWERSHELL_SCRIPT: Final = """\
 # PowerShell completion for TOOL: TOOL completion powershell | Out-String | Invoke-Expression
 Register-ArgumentCompleter -Native -CommandName TOOL -ScriptBlock {
     param($begun, $line, $cursor)
@@ -84,68 +84,79 @@ Register-ArgumentCompleter -Native -CommandName TOOL -ScriptBlock {
 }
 """
 
-SCRIPTS: Final = {"bash": _BASH, "zsh": _ZSH, "fish": _FISH, "powershell": _POWERSHELL}
+COMPLETION_SCRIPTS: Final = {
+    "bash": _BASH_SCRIPT,
+    "zsh": _ZSH_SCRIPT,
+    "fish": _FISH_SCRIPT,
+    "powershell": _POWERSHELL_SCRIPT,
+}
 
 
-def show_script(call: Invocation) -> int:
-    if len(call.words) != 1:
-        raise UsageError(f"accepts 1 arg(s), received {len(call.words)}")
-    tool, shell = call.path[0].name, call.words[0]
-    if shell not in SCRIPTS:
+def print_completion_script(invocation: Invocation) -> int:
+    if len(invocation.args) != 1:
+        raise UsageError(f"accepts 1 arg(s), received {len(invocation.args)}")
+    tool, shell = invocation.path[0].name, invocation.args[0]
+    if shell not in COMPLETION_SCRIPTS:
         raise UsageError(f'invalid argument "{shell}" for "{tool} completion"')
-    sys.stdout.write(SCRIPTS[shell].replace("TOOL", tool))
+    sys.stdout.write(COMPLETION_SCRIPTS[shell].replace("TOOL", tool))
     return 0
 
 
-def shells(call: Invocation) -> Iterable[str]:
-    return SCRIPTS if len(call.words) == 1 else ()
+def complete_shell_names(invocation: Invocation) -> Iterable[str]:
+    return COMPLETION_SCRIPTS if len(invocation.args) == 1 else ()
 
 
-def show_words(tool: Command, args: list[str]) -> int:
+def print_completions(tool: Command, args: list[str]) -> int:
     """Print the completions of the last of ``args``. Print nothing for an invalid line."""
     try:
-        found = list(_complete(tool, args[:-1], args[-1])) if args else []
-    except Failure:
+        candidates = list(_find_completions(tool, args[:-1], args[-1])) if args else []
+    except CommandError:
         return 0
     # Shells print these unchanged, so words with control codes cannot be offered.
-    offered = ((word, about) for word, about in sorted(found) if word.isprintable())
-    sys.stdout.writelines(f"{word}\t{about}\n" for word, about in offered)
+    offered = (
+        (word, description) for word, description in sorted(candidates) if word.isprintable()
+    )
+    sys.stdout.writelines(f"{word}\t{description}\n" for word, description in offered)
     return 0
 
 
-def _complete(tool: Command, before: list[str], begun: str) -> Iterator[tuple[str, str]]:
-    """Return the valid words that start with ``begun``, each with its description."""
-    path, rest = find_command(tool, before)
-    flags = by_spelling(flags_of(path))
+def _find_completions(
+    tool: Command, preceding: list[str], prefix: str
+) -> Iterator[tuple[str, str]]:
+    """Return the valid words that start with ``prefix``, each with its description."""
+    path, rest = find_command(tool, preceding)
+    flags = index_flags(collect_flags(path))
     # There are no flags after ``--``.
-    if "--" not in before:
-        asked = flags.get(before[-1]) if before else None
-        if asked is not None and asked.kind is not BOOL:
+    if "--" not in preceding:
+        previous_flag = flags.get(preceding[-1]) if preceding else None
+        if previous_flag is not None and previous_flag.kind is not BOOL:
             # The previous word is a flag, so this one is its value.
-            yield from _begun(((choice, "") for choice in asked.choices), begun)
+            yield from _filter_by_prefix(((choice, "") for choice in previous_flag.choices), prefix)
             return
-        if begun.startswith("-"):
-            yield from _begun(_flag_words(flags, begun), begun)
+        if prefix.startswith("-"):
+            yield from _filter_by_prefix(_complete_flag(flags, prefix), prefix)
             return
     if path[-1].commands:
-        shown = ((command.name, command.about) for command in path[-1].commands)
-        yield from _begun(shown, begun)
+        subcommands = ((command.name, command.description) for command in path[-1].commands)
+        yield from _filter_by_prefix(subcommands, prefix)
     elif path[-1].complete:
-        words, given, _ = parse_flags(flags_of(path), rest)
-        found: Iterable[str] = load(path[-1].complete)(Invocation(path, [*words, begun], given))
-        yield from _begun(((word, "") for word in found), begun)
+        words, explicit_flags, _ = parse_flags(collect_flags(path), rest)
+        candidates: Iterable[str] = import_function(path[-1].complete)(
+            Invocation(path, [*words, prefix], explicit_flags)
+        )
+        yield from _filter_by_prefix(((word, "") for word in candidates), prefix)
 
 
-def _flag_words(flags: dict[str, Flag], begun: str) -> Iterator[tuple[str, str]]:
-    name, equals, _ = begun.partition("=")
+def _complete_flag(flags: dict[str, Flag], prefix: str) -> Iterator[tuple[str, str]]:
+    name, equals, _ = prefix.partition("=")
     if equals:
         flag = flags.get(name)
         yield from ((f"{name}={choice}", "") for choice in (flag.choices if flag else ()))
         return
-    for spelled, flag in flags.items():
-        if spelled.startswith("--"):
-            yield spelled, flag.about
+    for spelling, flag in flags.items():
+        if spelling.startswith("--"):
+            yield spelling, flag.description
 
 
-def _begun(words: Iterable[tuple[str, str]], begun: str) -> Iterator[tuple[str, str]]:
-    return ((word, about) for word, about in words if word.startswith(begun))
+def _filter_by_prefix(words: Iterable[tuple[str, str]], prefix: str) -> Iterator[tuple[str, str]]:
+    return ((word, description) for word, description in words if word.startswith(prefix))

@@ -6,14 +6,14 @@ import sys
 from collections.abc import Mapping
 from typing import Final
 
-from kvorum.commands.tools.errors import BAD_ARGUMENTS, Failure, UsageError
+from kvorum.commands.tools.errors import EXIT_BAD_ARGS, CommandError, UsageError
 from kvorum.commands.tools.options import Invocation
 
-_OTHERS: Final = ("ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END")
+_NON_FLAG_VARIABLES: Final = ("ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END")
 """Variables that do not set a flag."""
 
 
-def add_environment(call: Invocation, environ: Mapping[str, str]) -> None:
+def apply_env_flags(invocation: Invocation, environ: Mapping[str, str]) -> None:
     """Set flags of the tool from environment variables, such as ``--dial-timeout`` from
     ``ETCDCTL_DIAL_TIMEOUT``. Empty variables are ignored.
 
@@ -21,28 +21,28 @@ def add_environment(call: Invocation, environ: Mapping[str, str]) -> None:
     flag are both set, or if a value is invalid. etcdctl would use the flag's default instead, which
     can mean another cluster, or no TLS.
     """
-    flags = {f"ETCDCTL_{_upper(flag.name)}": flag for flag in call.path[0].shared}
+    flags = {f"ETCDCTL_{_to_env_name(flag.name)}": flag for flag in invocation.path[0].shared_flags}
     for name, value in environ.items():
-        if not name.startswith("ETCDCTL_") or name in _OTHERS:
+        if not name.startswith("ETCDCTL_") or name in _NON_FLAG_VARIABLES:
             continue
         flag = flags.get(name)
         if flag is None:
-            _warn(f"unrecognized environment variable {name}={value}")
-        elif flag.name in call.given:
-            raise Failure(
+            _print_warning(f"unrecognized environment variable {name}={value}")
+        elif flag.name in invocation.explicit_flags:
+            raise CommandError(
                 f"conflicting environment variable {name} is shadowed by the flag --{flag.name}:"
                 " unset the variable or omit the flag"
             )
         elif value:
             try:
-                call.given[flag.name] = flag.read(value)
+                invocation.explicit_flags[flag.name] = flag.parse_value(value)
             except UsageError as error:
-                raise Failure(f"{name} cannot be used: {error}", BAD_ARGUMENTS) from None
+                raise CommandError(f"{name} cannot be used: {error}", EXIT_BAD_ARGS) from None
 
 
-def _upper(name: str) -> str:
+def _to_env_name(name: str) -> str:
     return name.replace("-", "_").upper()
 
 
-def _warn(text: str) -> None:
+def _print_warning(text: str) -> None:
     sys.stderr.write(f"Warning: {text}\n")

@@ -4,26 +4,26 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-FAILED: Final = 1
-BAD_CONNECTION: Final = 2
-BAD_INPUT: Final = 3
+EXIT_ERROR: Final = 1
+EXIT_BAD_CONNECTION: Final = 2
+EXIT_BAD_INPUT: Final = 3
 """The exit code for invalid input, such as a transaction or the arguments of a watch."""
-UNSUPPORTED: Final = 4
+EXIT_UNSUPPORTED: Final = 4
 """The exit code for a value that this command does not support."""
-INTERRUPTED: Final = 5
-BAD_ARGUMENTS: Final = 128
+EXIT_INTERRUPTED: Final = 5
+EXIT_BAD_ARGS: Final = 128
 
 
-class Failure(Exception):
+class CommandError(Exception):
     """Raised when a command fails. The program prints ``Error: <text>`` to standard error and exits
     with this code."""
 
-    def __init__(self, text: str, code: int = FAILED) -> None:
-        super().__init__(text)
+    def __init__(self, message: str, code: int = EXIT_ERROR) -> None:
+        super().__init__(message)
         self.code = code
 
 
-class UsageError(Failure):
+class UsageError(CommandError):
     """Raised when the command line is invalid. The usage of the last command in ``path`` is printed
     after the error."""
 

@@ -6,19 +6,27 @@ import sys
 from collections.abc import Callable
 from typing import Any, NoReturn, cast
 
-from kvorum.commands.tools.errors import Failure, UsageError
-from kvorum.commands.tools.options import BOOL, STRING, Command, Flag, Invocation, missing, parse
+from kvorum.commands.tools.errors import CommandError, UsageError
+from kvorum.commands.tools.options import (
+    BOOL,
+    STRING,
+    Command,
+    Flag,
+    Invocation,
+    find_missing_flags,
+    parse_command_line,
+)
 from kvorum.common import stdio
-from kvorum.common.masking import hide_from_process_list
+from kvorum.common.masking import hide_secrets_from_process_list
 from kvorum.version import ETCD_VERSION, VERSION
 
-COMPLETE = "__complete"
+COMPLETE_COMMAND_NAME = "__complete"
 """The command that shells run to complete a line. Tools that use Go's cobra have the same one."""
 
 
-def run_command(call: Invocation) -> int:
+def run_command(invocation: Invocation) -> int:
     """Import the module of a command, and run the command."""
-    code: int = load(call.command.run)(call)
+    code: int = import_function(invocation.command.run)(invocation)
     return code
 
 
@@ -27,95 +35,95 @@ def main(
 ) -> int:
     """Run a command and return the exit code. A tool can pass ``run`` to do the same work around
     each of its commands."""
-    stdio.open_closed()
+    stdio.reopen_closed_stdio()
     args = sys.argv[1:] if args is None else args
-    hide_from_process_list(args)
+    hide_secrets_from_process_list(args)
     # Keys may contain any bytes. Those that are not UTF-8 become surrogate escapes, and are written
     # unchanged.
     for stream in (sys.stdout, sys.stderr):
         cast(Any, stream).reconfigure(encoding="utf-8", errors="surrogateescape")
     try:
-        code = _report(tool, args, run)
+        code = _run_and_report_errors(tool, args, run)
         # If the reader of a pipe has exited, this fails, and is handled below. Otherwise, Python
         # would flush the output at exit and print an error.
         sys.stdout.flush()
     except BrokenPipeError:
-        _end_by("SIGPIPE")
+        _exit_with_signal("SIGPIPE")
     except KeyboardInterrupt:
-        _end_by("SIGINT")
+        _exit_with_signal("SIGINT")
     except OSError as error:  # usually a full disk
         sys.stderr.write(f"Error: {error}\n")
-        stdio.drop_output()
+        stdio.discard_stdout()
         return 1
     return code
 
 
-def _report(tool: Command, args: list[str], run: Callable[[Invocation], int]) -> int:
+def _run_and_report_errors(tool: Command, args: list[str], run: Callable[[Invocation], int]) -> int:
     """Run the command, and print its error if it fails."""
     try:
-        return _run(tool, args, run)
+        return _dispatch_command(tool, args, run)
     except UsageError as error:
-        from kvorum.commands.tools.helptext import usage
+        from kvorum.commands.tools.helptext import format_usage
 
-        code, text = error.code, f"{error}\n{usage(error.path or [tool])}"
-    except Failure as error:
+        code, text = error.code, f"{error}\n{format_usage(error.path or [tool])}"
+    except CommandError as error:
         code, text = error.code, f"{error}\n"
     # In a terminal, this keeps the error below the output that was printed before it.
     sys.stdout.flush()
-    sys.stderr.write(f"Error: {stdio.shown_lines(text)}")
+    sys.stderr.write(f"Error: {stdio.escape_lines_for_terminal(text)}")
     return code
 
 
-def _run(tool: Command, args: list[str], run: Callable[[Invocation], int]) -> int:
-    if args[:1] == [COMPLETE]:
-        from kvorum.commands.tools.completion import show_words
+def _dispatch_command(tool: Command, args: list[str], run: Callable[[Invocation], int]) -> int:
+    if args[:1] == [COMPLETE_COMMAND_NAME]:
+        from kvorum.commands.tools.completion import print_completions
 
-        return show_words(tool, args[1:])
-    call = parse(tool, args)
-    if call.given.get("help") or not call.command.run:
-        return show_help(call.path)
+        return print_completions(tool, args[1:])
+    invocation = parse_command_line(tool, args)
+    if invocation.explicit_flags.get("help") or not invocation.command.run:
+        return print_help(invocation.path)
     try:
-        lacking = missing(call)
-        if lacking:
-            names = ", ".join(f'"{name}"' for name in lacking)
+        missing_flags = find_missing_flags(invocation)
+        if missing_flags:
+            names = ", ".join(f'"{name}"' for name in missing_flags)
             raise UsageError(f"required flag(s) {names} not set")
-        return run(call)
+        return run(invocation)
     except UsageError as error:
-        error.path = call.path
+        error.path = invocation.path
         raise
 
 
-def load(place: str) -> Any:
+def import_function(reference: str) -> Any:
     """Import the module in ``module:function``, and return the function."""
     from importlib import import_module
 
-    module, _, function = place.partition(":")
+    module, _, function = reference.partition(":")
     return getattr(import_module(module, __package__), function)
 
 
-def show_help(path: list[Command]) -> int:
-    from kvorum.commands.tools.helptext import help_text
+def print_help(path: list[Command]) -> int:
+    from kvorum.commands.tools.helptext import format_help
 
-    sys.stdout.write(help_text(path))
+    sys.stdout.write(format_help(path))
     return 0
 
 
-def help_command(call: Invocation) -> int:
+def run_help(invocation: Invocation) -> int:
     """``help COMMAND``: print the same as ``COMMAND --help``."""
-    tool = call.path[0]
+    tool = invocation.path[0]
     path = [tool]
-    for word in call.words:
-        command = path[-1].find(word)
+    for word in invocation.args:
+        command = path[-1].find_subcommand(word)
         if command is None:
-            raise Failure(f'unknown command "{" ".join(call.words)}"')
+            raise CommandError(f'unknown command "{" ".join(invocation.args)}"')
         path.append(command)
-    return show_help(path)
+    return print_help(path)
 
 
-def version_command(call: Invocation) -> int:
+def run_version(invocation: Invocation) -> int:
     """Print the version of the etcd tool that this one can replace, followed by Kvorum's
     version."""
-    name = call.path[0].name.replace("kvorum", "etcd")
+    name = invocation.path[0].name.replace("kvorum", "etcd")
     sys.stdout.write(f"{name} version: {ETCD_VERSION}\n")
     sys.stdout.write(f"API version: {ETCD_VERSION.rpartition('.')[0]}\n")
     sys.stdout.write(f"Kvorum version: {VERSION}\n")
@@ -123,7 +131,7 @@ def version_command(call: Invocation) -> int:
 
 
 HELP_COMMAND = Command("help [command]", "Show help for a command", ".program:help_command")
-KEY_FILE_FLAGS = (
+EXPORT_FLAGS = (
     Flag("as", STRING, "output format: json or yaml", default="json", choices=("json", "yaml")),
     Flag("leased", BOOL, "include keys that are attached to a lease"),
     Flag("relative", BOOL, "remove the prefix from the keys"),
@@ -151,16 +159,16 @@ COMPLETION_COMMAND = Command(
 VERSION_COMMAND = Command("version", "Show the version", ".program:version_command")
 
 
-def _end_by(name: str) -> NoReturn:
+def _exit_with_signal(name: str) -> NoReturn:
     """End the process with a signal, as other programs do: SIGPIPE if the reader of the output has
     exited, SIGINT after Ctrl-C. If the process only returned an exit code, the shell script that
     called it would continue."""
     import os
     import signal
 
-    number = signal.Signals[name]
-    signal.signal(number, signal.SIG_DFL)
-    signal.raise_signal(number)
+    signum = signal.Signals[name]
+    signal.signal(signum, signal.SIG_DFL)
+    signal.raise_signal(signum)
     # This is only reached if the signal is blocked, and in process 1. A normal exit of Python would
     # try to write the rest of the output again.
-    os._exit(128 + number)
+    os._exit(128 + signum)

@@ -6,49 +6,51 @@ import sys
 from time import monotonic
 from typing import Final
 
-from kvorum.common.gotext import size_text
+from kvorum.common.gotext import format_byte_size
 
-_WIDTH: Final = 30
-_EVERY: Final = 0.1
+_BAR_WIDTH: Final = 30
+_REDRAW_INTERVAL_SECONDS: Final = 0.1
 """Seconds between two updates of the line."""
 
 
-class Bar:
-    """A line that shows progress, such as "3,000 keys, 1,000/s". ``what`` names what is counted."""
+class ProgressBar:
+    """A line that shows progress, such as "3,000 keys, 1,000/s". ``label`` names what is counted."""
 
-    def __init__(self, what: str, unit: str) -> None:
+    def __init__(self, label: str, unit: str) -> None:
         self.done = 0
-        self._what = what
+        self._label = label
         self._unit = unit
-        self._begun = monotonic()
-        self._drawn = 0.0
-        self._shown = sys.stderr.isatty()
+        self._started_at = monotonic()
+        self._drawn_at = 0.0
+        self._is_visible = sys.stderr.isatty()
 
-    def move(self, done: int, left: int | None = None) -> None:
-        """Add to the amount that is done. ``left`` is the remaining amount, if it is known."""
-        self.done += done
+    def advance(self, amount: int, remaining: int | None = None) -> None:
+        """Add to the amount that is done. ``remaining`` is the remaining amount, if it is known."""
+        self.done += amount
         now = monotonic()
-        if self._shown and now - self._drawn >= _EVERY:
-            self._drawn = now
-            sys.stderr.write(f"\r\x1b[K{self.line(now - self._begun, left)}")
+        if self._is_visible and now - self._drawn_at >= _REDRAW_INTERVAL_SECONDS:
+            self._drawn_at = now
+            sys.stderr.write(f"\r\x1b[K{self.format_line(now - self._started_at, remaining)}")
             sys.stderr.flush()
 
-    def line(self, seconds: float, left: int | None) -> str:
-        rate = self.done / max(seconds, 0.001)
-        text = f"{self._amount(self.done)} {self._what}, {self._amount(round(rate))}/s"
-        if left is None:
+    def format_line(self, elapsed: float, remaining: int | None) -> str:
+        rate = self.done / max(elapsed, 0.001)
+        text = (
+            f"{self._format_amount(self.done)} {self._label}, {self._format_amount(round(rate))}/s"
+        )
+        if remaining is None:
             return text
-        share = self.done / max(self.done + left, 1)
-        filled = int(share * _WIDTH)
-        rest = f", {left / rate:.0f} s left" if rate else ""
-        return f"[{'#' * filled}{'.' * (_WIDTH - filled)}] {share:4.0%}  {text}{rest}"
+        fraction = self.done / max(self.done + remaining, 1)
+        filled = int(fraction * _BAR_WIDTH)
+        eta = f", {remaining / rate:.0f} s left" if rate else ""
+        return f"[{'#' * filled}{'.' * (_BAR_WIDTH - filled)}] {fraction:4.0%}  {text}{eta}"
 
-    def _amount(self, number: int) -> str:
-        return size_text(number) if self._unit == "B" else f"{number:,}{self._unit}"
+    def _format_amount(self, number: int) -> str:
+        return format_byte_size(number) if self._unit == "B" else f"{number:,}{self._unit}"
 
     def close(self) -> None:
         """Remove the line, so that only the result remains on the screen."""
-        if self._drawn:
+        if self._drawn_at:
             sys.stderr.write("\r\x1b[K")
             sys.stderr.flush()
-            self._drawn = 0.0
+            self._drawn_at = 0.0

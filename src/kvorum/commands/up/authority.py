@@ -12,21 +12,28 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from kvorum.commands.up.tokens import HASH_BYTES
-from kvorum.common.net.tls.selfsigned import PEM, PURPOSES, names, private, unsigned, usage
+from kvorum.common.net.tls.selfsigned import (
+    EXTENDED_KEY_USAGE,
+    PEM,
+    build_key_usage,
+    build_subject_alt_names,
+    create_certificate_builder,
+    encode_private_key,
+)
 
-AUTHORITY_LIFE: Final = timedelta(days=365 * 20)
+CA_VALIDITY: Final = timedelta(days=365 * 20)
 """Longer than most clusters live, because a new CA requires new certificates on all machines."""
-MEMBER_LIFE: Final = timedelta(days=365)
-SPARE_LIFE: Final = MEMBER_LIFE / 3
+MEMBER_CERT_VALIDITY: Final = timedelta(days=365)
+RENEWAL_MARGIN: Final = MEMBER_CERT_VALIDITY / 3
 """A certificate is renewed this long before it expires. If the renewal fails, there are four months
 to notice."""
-_LATE_CLOCK: Final = timedelta(hours=1)
+_MAX_CLOCK_SKEW: Final = timedelta(hours=1)
 """How far the clocks of other machines may be behind."""
-_KEY_IDENTIFIER: Final = x509.SubjectKeyIdentifier.oid
-_CERTIFICATE: Final = "-----BEGIN CERTIFICATE-----"
+_KEY_IDENTIFIER_OID: Final = x509.SubjectKeyIdentifier.oid
+_PEM_CERT_HEADER: Final = "-----BEGIN CERTIFICATE-----"
 
 
-class Authority(NamedTuple):
+class CertificateAuthority(NamedTuple):
     """The CA that signs the certificates of a cluster's members."""
 
     certificate: str
@@ -37,103 +44,119 @@ class Authority(NamedTuple):
     @property
     def private_key(self) -> str:
         """It is the same on all machines, whether or not they have the reissued certificate."""
-        return self.key.partition(_CERTIFICATE)[0]
+        return self.key.partition(_PEM_CERT_HEADER)[0]
 
     @property
-    def first_certificate(self) -> str:
+    def original_certificate(self) -> str:
         """The cluster's original CA certificate. Join tokens contain its hash."""
-        _, begin, rest = self.key.partition(_CERTIFICATE)
-        return begin + rest or self.certificate
+        _, header, rest = self.key.partition(_PEM_CERT_HEADER)
+        return header + rest or self.certificate
 
 
-def make_authority(key: ec.EllipticCurvePrivateKey | None = None) -> Authority:
+def create_ca(key: ec.EllipticCurvePrivateKey | None = None) -> CertificateAuthority:
     """Create a CA for a new cluster, by default with a random key."""
     key = key or ec.generate_private_key(ec.SECP256R1())
-    begin, end = _lifetime(AUTHORITY_LIFE)
-    return Authority(_sign_own(_name("Kvorum cluster"), key, begin, end), private(key).decode())
+    begin, end = _compute_validity_period(CA_VALIDITY)
+    return CertificateAuthority(
+        _self_sign_certificate(_make_x509_name("Kvorum cluster"), key, begin, end),
+        encode_private_key(key).decode(),
+    )
 
 
-def completed(authority: Authority) -> Authority:
+def add_missing_key_identifiers(ca: CertificateAuthority) -> CertificateAuthority:
     """Return the CA with a certificate that strict clients accept.
 
     Earlier versions left out the key identifiers. The new certificate has the same name, key and
     expiry date, so clients that trust either one accept the members' certificates.
     """
-    present = x509.load_pem_x509_certificate(authority.certificate.encode())
-    if any(extension.oid == _KEY_IDENTIFIER for extension in present.extensions):
-        return authority
-    begin, end = present.not_valid_before_utc, present.not_valid_after_utc
-    made = _sign_own(present.subject, _key(authority), begin, end)
-    return Authority(made, authority.private_key + authority.first_certificate)
+    current = x509.load_pem_x509_certificate(ca.certificate.encode())
+    if any(extension.oid == _KEY_IDENTIFIER_OID for extension in current.extensions):
+        return ca
+    begin, end = current.not_valid_before_utc, current.not_valid_after_utc
+    certificate = _self_sign_certificate(current.subject, _load_ca_key(ca), begin, end)
+    return CertificateAuthority(certificate, ca.private_key + ca.original_certificate)
 
 
-def _sign_own(
+def _self_sign_certificate(
     name: x509.Name, key: ec.EllipticCurvePrivateKey, begin: datetime, end: datetime
 ) -> str:
-    made = (
-        unsigned(name, name, key.public_key(), key, begin=begin, end=end)
+    certificate = (
+        create_certificate_builder(
+            name, name, key.public_key(), key, not_before=begin, not_after=end
+        )
         # It signs certificates of members, not of other CAs.
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(usage("key_cert_sign", "crl_sign"), critical=True)
+        .add_extension(build_key_usage("key_cert_sign", "crl_sign"), critical=True)
         .sign(key, hashes.SHA256())
     )
-    return made.public_bytes(PEM).decode()
+    return certificate.public_bytes(PEM).decode()
 
 
-def _key(authority: Authority) -> ec.EllipticCurvePrivateKey:
-    key = serialization.load_pem_private_key(authority.key.encode(), None)
+def _load_ca_key(ca: CertificateAuthority) -> ec.EllipticCurvePrivateKey:
+    key = serialization.load_pem_private_key(ca.key.encode(), None)
     assert isinstance(key, ec.EllipticCurvePrivateKey), "this module creates all CAs"
     return key
 
 
-def issue(authority: Authority, name: str, hosts: Iterable[str]) -> str:
+def issue_member_certificate(ca: CertificateAuthority, name: str, hosts: Iterable[str]) -> str:
     """Return a certificate for a member with these hosts, followed by its key.
 
     The CA's first certificate is between the two, so that the member sends it to clients. A joining
     machine needs this certificate, because it knows only the certificate's hash.
     """
-    signer = x509.load_pem_x509_certificate(authority.certificate.encode())
-    signing = _key(authority)
+    ca_certificate = x509.load_pem_x509_certificate(ca.certificate.encode())
+    ca_key = _load_ca_key(ca)
     key = ec.generate_private_key(ec.SECP256R1())
-    begin, end = _lifetime(MEMBER_LIFE)
-    made = (
-        unsigned(_name(name), signer.subject, key.public_key(), signing, begin=begin, end=end)
-        .add_extension(names(hosts), critical=False)
+    begin, end = _compute_validity_period(MEMBER_CERT_VALIDITY)
+    certificate = (
+        create_certificate_builder(
+            _make_x509_name(name),
+            ca_certificate.subject,
+            key.public_key(),
+            ca_key,
+            not_before=begin,
+            not_after=end,
+        )
+        .add_extension(build_subject_alt_names(hosts), critical=False)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(usage("digital_signature"), critical=True)
-        .add_extension(PURPOSES, critical=False)
-        .sign(signing, hashes.SHA256())
+        .add_extension(build_key_usage("digital_signature"), critical=True)
+        .add_extension(EXTENDED_KEY_USAGE, critical=False)
+        .sign(ca_key, hashes.SHA256())
     )
-    return made.public_bytes(PEM).decode() + authority.first_certificate + private(key).decode()
+    return (
+        certificate.public_bytes(PEM).decode()
+        + ca.original_certificate
+        + encode_private_key(key).decode()
+    )
 
 
-def renewal(certificate: str) -> datetime:
+def get_renewal_time(certificate: str) -> datetime:
     """Return when a member's certificate must be renewed."""
-    return x509.load_pem_x509_certificate(certificate.encode()).not_valid_after_utc - SPARE_LIFE
+    return x509.load_pem_x509_certificate(certificate.encode()).not_valid_after_utc - RENEWAL_MARGIN
 
 
-def hash_of(certificate: str) -> bytes:
+def compute_ca_hash(certificate: str) -> bytes:
     """Return the hash by which join tokens identify a CA."""
-    found = x509.load_pem_x509_certificate(certificate.encode())
-    return found.fingerprint(hashes.SHA256())[:HASH_BYTES]
+    parsed = x509.load_pem_x509_certificate(certificate.encode())
+    return parsed.fingerprint(hashes.SHA256())[:HASH_BYTES]
 
 
-def is_whole(authority: Authority, known_by: bytes) -> bool:
+def is_valid_ca(ca: CertificateAuthority, expected_hash: bytes) -> bool:
     """Whether the CA has this hash, and its private key matches its certificates. Raises ValueError
     if the contents are not a CA."""
-    key = serialization.load_pem_private_key(authority.key.encode(), None).public_key()
-    certificates = (authority.certificate, authority.first_certificate)
-    are_its_own = all(
-        x509.load_pem_x509_certificate(one.encode()).public_key() == key for one in certificates
+    key = serialization.load_pem_private_key(ca.key.encode(), None).public_key()
+    certificates = (ca.certificate, ca.original_certificate)
+    keys_match = all(
+        x509.load_pem_x509_certificate(pem.encode()).public_key() == key for pem in certificates
     )
-    return are_its_own and hash_of(authority.first_certificate) == known_by
+    return keys_match and compute_ca_hash(ca.original_certificate) == expected_hash
 
 
-def _lifetime(life: timedelta) -> tuple[datetime, datetime]:
+def _compute_validity_period(validity: timedelta) -> tuple[datetime, datetime]:
     now = datetime.now(UTC)
-    return now - _LATE_CLOCK, now + life
+    return now - _MAX_CLOCK_SKEW, now + validity
 
 
-def _name(common: str) -> x509.Name:
+def _make_x509_name(common_name: str) -> x509.Name:
     # X.509 limits names to 64 characters.
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common[:64])])
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name[:64])])

@@ -14,25 +14,39 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from kvorum.commands.up.errors import Trouble
-from kvorum.commands.up.home import Home, read, read_variables, write
+from kvorum.commands.up.errors import SetupError
+from kvorum.commands.up.home import (
+    MemberDir,
+    read_env_file_or_empty,
+    read_text_or_empty,
+    write_private_file,
+)
 
-OFF: Final = "off"
+BACKUPS_OFF: Final = "off"
 """The value of ``--backup-to`` that disables backups."""
-_TO: Final = "backup-to"
-_SHARED: Final = (_TO, "backup-full", "backup-keep", "backup-recipient")
+_URL_SETTING: Final = "backup-to"
+_INHERITED_SETTINGS: Final = (_URL_SETTING, "backup-full", "backup-keep", "backup-recipient")
 """The settings that new members take over. The signing key is missing because it is a file on one
 machine. Without it, a member creates its own."""
-_VARIABLES: Final = {"s3": ("AWS_",), "gs": ("GOOGLE_",), "az": ("AZURE_",), "file": ()}
+_ENV_PREFIXES_BY_SCHEME: Final = {
+    "s3": ("AWS_",),
+    "gs": ("GOOGLE_",),
+    "az": ("AZURE_",),
+    "file": (),
+}
 """The prefixes of the environment variables for each kind of archive."""
-_ANY: Final = ("AWS_", "AZURE_", "GOOGLE_")
-_TEMPORARY: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
+_ALL_ENV_PREFIXES: Final = ("AWS_", "AZURE_", "GOOGLE_")
+_SESSION_CREDENTIAL_VARIABLES: Final = (
+    "AWS_ACCESS_KEY_ID",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_SESSION_TOKEN",
+)
 """Credentials with a session token expire within hours, so saving them would break the backups."""
-_PATIENCE: Final = 20.0
+_ARCHIVE_TIMEOUT_SECONDS: Final = 20.0
 """Seconds to wait for the archive's first response."""
 
 
-class Setup(NamedTuple):
+class BackupConfig(NamedTuple):
     """A member's settings for backups, and the environment variables for its archive."""
 
     settings: dict[str, Any]
@@ -40,135 +54,141 @@ class Setup(NamedTuple):
 
     @property
     def url(self) -> str:
-        return str(self.settings.get(_TO) or "")
+        return str(self.settings.get(_URL_SETTING) or "")
 
 
-def saved(home: Home) -> Setup:
+def load_backup_config(member_dir: MemberDir) -> BackupConfig:
     """Return the setup that this machine has received while it joins, or else that of its member.
     It is empty if there is none, or if the configuration file is invalid."""
     import yaml
 
     values = None
     with suppress(yaml.YAMLError):
-        values = yaml.safe_load(read(home.join_backups) or read(home.config))
-    if not isinstance(values, dict) or not values.get(_TO):
-        return Setup({}, {})
-    settings = {name: values[name] for name in _SHARED if name in values}
-    return Setup(settings, _saved_variables(home))
+        values = yaml.safe_load(
+            read_text_or_empty(member_dir.staged_backup_file)
+            or read_text_or_empty(member_dir.config_file)
+        )
+    if not isinstance(values, dict) or not values.get(_URL_SETTING):
+        return BackupConfig({}, {})
+    settings = {name: values[name] for name in _INHERITED_SETTINGS if name in values}
+    return BackupConfig(settings, _load_backup_env(member_dir))
 
 
-def receive(home: Home, setup: Setup) -> None:
-    """Keep the cluster's setup until `apply` has written it to the configuration file."""
-    if setup.url:
-        _save_variables(home, setup.variables)
-        write(home.join_backups, json.dumps(setup.settings))
+def stage_backup_config(member_dir: MemberDir, config: BackupConfig) -> None:
+    """Keep the cluster's setup until `save_backup_config` has written it to the configuration file."""
+    if config.url:
+        _save_backup_env(member_dir, config.variables)
+        write_private_file(member_dir.staged_backup_file, json.dumps(config.settings))
 
 
-def use_credentials(home: Home) -> None:
+def export_backup_credentials(member_dir: MemberDir) -> None:
     """Add the archive's saved variables to the environment, which the sidecar inherits."""
-    os.environ.update(_saved_variables(home))
+    os.environ.update(_load_backup_env(member_dir))
 
 
-def _saved_variables(home: Home) -> dict[str, str]:
+def _load_backup_env(member_dir: MemberDir) -> dict[str, str]:
     # The service's user can edit the file, and root may be running this command. So the file must
     # not be able to set variables such as PATH.
-    found = read_variables(home.backup_variables)
-    return {name: value for name, value in found.items() if name.startswith(_ANY)}
+    variables = read_env_file_or_empty(member_dir.backup_env_file)
+    return {name: value for name, value in variables.items() if name.startswith(_ALL_ENV_PREFIXES)}
 
 
-def choose(home: Home, url: str) -> Setup:
+def resolve_backup_config(member_dir: MemberDir, url: str) -> BackupConfig:
     """Return the setup for ``--backup-to``, which is empty if the flag was not given. Nothing is
     written. Raises Trouble if the member could not start with it, or a new archive does not
     respond."""
-    before = saved(home)
-    if url == OFF:
-        return Setup({}, {})
-    setup = before
+    previous = load_backup_config(member_dir)
+    if url == BACKUPS_OFF:
+        return BackupConfig({}, {})
+    config = previous
     if url:
-        given = _from_environment(url)
+        from_env = _read_credentials_from_env(url)
         # A shell that has only AWS_REGION must not delete the keys for the same archive.
-        kept = before.variables if url == before.url or not given else {}
-        setup = Setup(before.settings | {_TO: url}, kept | given)
-    if setup.url:
+        retained = previous.variables if url == previous.url or not from_env else {}
+        config = BackupConfig(previous.settings | {_URL_SETTING: url}, retained | from_env)
+    if config.url:
         # An archive that is down must not prevent a restart, or the replacement of a member.
-        _check(setup, connects=setup.url != before.url)
-    return setup
+        _validate_backup_config(config, connect=config.url != previous.url)
+    return config
 
 
-def _from_environment(url: str) -> dict[str, str]:
-    prefixes = _VARIABLES.get(url.partition("://")[0], _ANY)
-    left_out = _TEMPORARY if "AWS_SESSION_TOKEN" in os.environ else ()
+def _read_credentials_from_env(url: str) -> dict[str, str]:
+    prefixes = _ENV_PREFIXES_BY_SCHEME.get(url.partition("://")[0], _ALL_ENV_PREFIXES)
+    excluded = _SESSION_CREDENTIAL_VARIABLES if "AWS_SESSION_TOKEN" in os.environ else ()
     return {
         # Only JSON keys have several lines, and they do not need the line breaks.
         name: value.replace("\n", " ")
         for name, value in sorted(os.environ.items())
-        if name.startswith(prefixes) and name not in left_out
+        if name.startswith(prefixes) and name not in excluded
     }
 
 
-def _check(setup: Setup, *, connects: bool) -> None:
+def _validate_backup_config(config: BackupConfig, *, connect: bool) -> None:
     # Imported here because these modules load slowly, and only members with backups need them.
     import asyncio
 
-    from kvorum.common.masking import without_secrets
+    from kvorum.common.masking import redact_text
     from kvorum.sidecar.backup.archive import Archive
     from kvorum.sidecar.backup.errors import BackupError
 
-    os.environ.update(setup.variables)
+    os.environ.update(config.variables)
     try:
-        recipient = str(setup.settings.get("backup-recipient") or "")
-        archive = Archive(setup.url, recipient=recipient, make=True)
-        if connects:
-            asyncio.run(asyncio.wait_for(archive.clusters(), _PATIENCE))
+        recipient = str(config.settings.get("backup-recipient") or "")
+        archive = Archive(config.url, recipient=recipient, create=True)
+        if connect:
+            asyncio.run(asyncio.wait_for(archive.list_cluster_ids(), _ARCHIVE_TIMEOUT_SECONDS))
     except (BackupError, TimeoutError) as error:
-        why = without_secrets(str(error) or f"{setup.url} is not responding").rstrip(".")
-        raise Trouble(
-            f"Cannot set up backups: {why}. Fix this, then run the command again. To start this"
-            f" member without backups, use --backup-to {OFF}."
+        reason = redact_text(str(error) or f"{config.url} is not responding").rstrip(".")
+        raise SetupError(
+            f"Cannot set up backups: {reason}. Fix this, then run the command again. To start this"
+            f" member without backups, use --backup-to {BACKUPS_OFF}."
         ) from None
 
 
-def apply(home: Home, setup: Setup, say: Callable[[str], None]) -> None:
+def save_backup_config(
+    member_dir: MemberDir, config: BackupConfig, print_line: Callable[[str], None]
+) -> None:
     """Write a setup to the member's files, and keep the user's other settings and comments."""
     import yaml
 
-    _save_variables(home, setup.variables)
-    text = read(home.config)
-    present = yaml.safe_load(text)
-    changed = {name: value for name, value in setup.settings.items() if present.get(name) != value}
+    _save_backup_env(member_dir, config.variables)
+    text = read_text_or_empty(member_dir.config_file)
+    current = yaml.safe_load(text)
+    changed = {name: value for name, value in config.settings.items() if current.get(name) != value}
     # The other settings for backups are an error without an archive.
-    names = "|".join(changed) if setup.url else "backup-[a-z-]+"
-    edited = re.sub(rf"(?m)^(?:{names}):.*\n?", "", text) if names else text
+    pattern = "|".join(changed) if config.url else "backup-[a-z-]+"
+    edited = re.sub(rf"(?m)^(?:{pattern}):.*\n?", "", text) if pattern else text
     if changed:
         edited = f"{edited.rstrip()}\n{yaml.safe_dump(changed, sort_keys=False, width=1000)}"
     if edited != text:
-        write(home.config, edited)
-        say(_described(home, setup))
+        write_private_file(member_dir.config_file, edited)
+        print_line(_describe_backup_config(member_dir, config))
     with suppress(FileNotFoundError):
-        os.unlink(home.join_backups)
+        os.unlink(member_dir.staged_backup_file)
 
 
-def _described(home: Home, setup: Setup) -> str:
-    from kvorum.common.masking import without_secrets
+def _describe_backup_config(member_dir: MemberDir, config: BackupConfig) -> str:
+    from kvorum.common.masking import redact_text
 
-    if not setup.url:
+    if not config.url:
         return "This member no longer takes backups."
-    text = f"Backups go to {without_secrets(setup.url)}."
-    if setup.url.startswith("file://"):
+    text = f"Backups go to {redact_text(config.url)}."
+    if config.url.startswith("file://"):
         text += " All members need access to this directory, for example on a network share."
-    if setup.variables:
+    if config.variables:
         text += (
-            f" Saved {', '.join(setup.variables)} in {home.backup_variables}. Machines that join"
+            f" Saved {', '.join(config.variables)} in {member_dir.backup_env_file}. Machines that join"
             " the cluster receive a copy."
         )
     return f"{text} To check the backups, run: kvorumctl backup list"
 
 
-def _save_variables(home: Home, variables: Mapping[str, str]) -> None:
+def _save_backup_env(member_dir: MemberDir, variables: Mapping[str, str]) -> None:
     if not variables:
         with suppress(FileNotFoundError):
-            os.unlink(home.backup_variables)
-    elif variables != read_variables(home.backup_variables):
-        write(
-            home.backup_variables, "".join(f"{name}={text}\n" for name, text in variables.items())
+            os.unlink(member_dir.backup_env_file)
+    elif variables != read_env_file_or_empty(member_dir.backup_env_file):
+        write_private_file(
+            member_dir.backup_env_file,
+            "".join(f"{name}={text}\n" for name, text in variables.items()),
         )

@@ -5,61 +5,75 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Final
 
-from kvorum.commands.up.authority import Authority, completed, issue, renewal
-from kvorum.commands.up.errors import Trouble
-from kvorum.commands.up.home import Home, read, write
-from kvorum.common.config import ConfigError, Resolved, ServerConfig, load
+from kvorum.commands.up.authority import (
+    CertificateAuthority,
+    add_missing_key_identifiers,
+    get_renewal_time,
+    issue_member_certificate,
+)
+from kvorum.commands.up.errors import SetupError
+from kvorum.commands.up.home import MemberDir, read_text_or_empty, write_private_file
+from kvorum.common.config import ConfigError, ResolvedConfig, ServerConfig, load_config
 from kvorum.common.log import get_logger
 
-_LOCAL: Final = ("localhost", "127.0.0.1", "::1")
+_LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 """Where programs on this machine can reach a member that listens on all addresses."""
 
 lg = get_logger()
 
 
-def config_of(path: str) -> ServerConfig:
+def load_member_config(path: str) -> ServerConfig:
     """Return the complete settings of a member with this configuration file. Raises Trouble."""
     try:
-        loaded = load(["--config-file", path], {})
+        loaded = load_config(["--config-file", path], {})
     except ConfigError as error:
-        raise Trouble(f"Invalid settings in {path}: {error}") from None
-    assert isinstance(loaded, Resolved), "the arguments ask for neither help nor the version"
+        raise SetupError(f"Invalid settings in {path}: {error}") from None
+    assert isinstance(loaded, ResolvedConfig), "the arguments ask for neither help nor the version"
     return loaded.config
 
 
-def authority_of(home: Home) -> Authority:
+def load_ca(member_dir: MemberDir) -> CertificateAuthority:
     """Return the cluster's CA; its fields are empty in a cluster without TLS."""
-    return Authority(read(home.authority), read(home.authority_key))
+    return CertificateAuthority(
+        read_text_or_empty(member_dir.ca_cert_file), read_text_or_empty(member_dir.ca_key_file)
+    )
 
 
-def certify(home: Home, config: ServerConfig) -> bool:
+def write_member_certificate(member_dir: MemberDir, config: ServerConfig) -> bool:
     """Issue a certificate for all hosts in the settings. Return False, and do nothing, if the
     cluster does not use TLS."""
-    present = authority_of(home)
-    if not all(present):
+    stored_ca = load_ca(member_dir)
+    if not all(stored_ca):
         return False
-    authority = completed(present)
-    if authority != present:
+    ca = add_missing_key_identifiers(stored_ca)
+    if ca != stored_ca:
         # Write the key's file first: it keeps the certificate that the second step replaces.
-        write(home.authority_key, authority.key)
-        write(home.authority, authority.certificate)
-        lg.info("reissued the cluster's CA certificate with key identifiers", path=home.authority)
+        write_private_file(member_dir.ca_key_file, ca.key)
+        write_private_file(member_dir.ca_cert_file, ca.certificate)
+        lg.info(
+            "reissued the cluster's CA certificate with key identifiers",
+            path=member_dir.ca_cert_file,
+        )
     urls = (
         *config.advertise_client_urls,
         *config.initial_advertise_peer_urls,
         *config.listen_client_urls,
     )
     hosts = {url.host for url in urls if url.host}
-    write(home.certificate, issue(authority, config.name, {*hosts, *_LOCAL}))
+    write_private_file(
+        member_dir.cert_file, issue_member_certificate(ca, config.name, {*hosts, *_LOOPBACK_HOSTS})
+    )
     return True
 
 
-def renew_if_due(home: Home, config: ServerConfig, now: datetime) -> None:
+def renew_certificate_if_due(member_dir: MemberDir, config: ServerConfig, now: datetime) -> None:
     """Issue a new certificate if the old one expires soon. The running member detects the new file.
     Raises Trouble."""
-    present = read(home.certificate)
-    if not present or now < renewal(present):
+    certificate = read_text_or_empty(member_dir.cert_file)
+    if not certificate or now < get_renewal_time(certificate):
         return
-    if not certify(home, config):
-        raise Trouble(f"{home.authority_key} is missing. It is required to sign certificates")
-    lg.info("renewed the member's certificate", path=home.certificate)
+    if not write_member_certificate(member_dir, config):
+        raise SetupError(
+            f"{member_dir.ca_key_file} is missing. It is required to sign certificates"
+        )
+    lg.info("renewed the member's certificate", path=member_dir.cert_file)

@@ -3,6 +3,6 @@
 from __future__ import annotations
 
 
-class Trouble(Exception):
+class SetupError(Exception):
     """Raised when ``kvorum up`` cannot continue. The message tells the user the cause and the
     fix."""

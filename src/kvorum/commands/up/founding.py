@@ -11,70 +11,83 @@ from typing import Any, Final
 
 from kvorum import embed
 from kvorum.client import Client
-from kvorum.commands.up.authority import make_authority
-from kvorum.commands.up.certificates import certify, config_of
-from kvorum.commands.up.decide import MemberAddresses, new_cluster, render
-from kvorum.commands.up.errors import Trouble
-from kvorum.commands.up.home import ClusterAccess, Home, write
-from kvorum.commands.up.replacing import Say
+from kvorum.commands.up.authority import create_ca
+from kvorum.commands.up.certificates import load_member_config, write_member_certificate
+from kvorum.commands.up.decide import (
+    MemberAddresses,
+    build_new_cluster_settings,
+    render_config_file,
+)
+from kvorum.commands.up.errors import SetupError
+from kvorum.commands.up.home import ClusterAccess, MemberDir, write_private_file
+from kvorum.commands.up.replacing import LinePrinter
 from kvorum.common.config import ConfigError
 from kvorum.common.config.yamlfile import read_config_file
 from kvorum.common.directories import durable_rename
 from kvorum.member.server.errors import StartError
 
-MACHINES_USER: Final = "kvorum"
+ADMIN_USER: Final = "kvorum"
 """The user that the members' machines share. It has the role ``root``, so that the password of the
 user ``root`` can be changed without updating the machines."""
-QUICK_LOGINS: Final = {"bcrypt_cost": 4}
+FAST_LOGIN_SETTINGS: Final = {"bcrypt_cost": 4}
 """The setting while the users are created. A low cost is safe because the passwords are too long to
 guess. With the default cost, each login would take 60 ms of CPU time."""
-_QUICK: Final = {"heartbeat_interval": 10, "election_timeout": 100, **QUICK_LOGINS}
+_FAST_START_SETTINGS: Final = {
+    "heartbeat_interval": 10,
+    "election_timeout": 100,
+    **FAST_LOGIN_SETTINGS,
+}
 
 
-def found(home: Home, settings: dict[str, Any], at: MemberAddresses, say: Say) -> None:
+def bootstrap_cluster(
+    member_dir: MemberDir,
+    settings: dict[str, Any],
+    addresses: MemberAddresses,
+    print_line: LinePrinter,
+) -> None:
     """Create a cluster with one member and with authentication enabled. It is complete once
-    `Home.config` exists. If this is interrupted earlier, the next attempt starts from scratch."""
+    `MemberDir.config_file` exists. If this is interrupted earlier, the next attempt starts from scratch."""
     cacert = ""
-    if at.listens.is_tls:
-        authority = make_authority()
-        write(home.authority, authority.certificate)
-        write(home.authority_key, authority.key)
-        cacert = home.authority
-    cluster = new_cluster(settings["name"], at, secrets.token_hex(8))
-    write(home.draft, render(settings | cluster))
+    if addresses.listen_url.is_tls:
+        ca = create_ca()
+        write_private_file(member_dir.ca_cert_file, ca.certificate)
+        write_private_file(member_dir.ca_key_file, ca.key)
+        cacert = member_dir.ca_cert_file
+    cluster = build_new_cluster_settings(settings["name"], addresses, secrets.token_hex(8))
+    write_private_file(member_dir.draft_config_file, render_config_file(settings | cluster))
     # The settings refer to the certificate, so the member would not start without it.
-    certify(home, config_of(home.draft))
-    own = str(at.listens.for_neighbours)
-    access = ClusterAccess(own, MACHINES_USER, secrets.token_hex(16), cacert)
-    write(home.access_file, access.text())
+    write_member_certificate(member_dir, load_member_config(member_dir.draft_config_file))
+    local_url = str(addresses.listen_url.local_url)
+    access = ClusterAccess(local_url, ADMIN_USER, secrets.token_hex(16), cacert)
+    write_private_file(member_dir.access_file, access.format_env_file())
     # An interrupted attempt may have left data, whose passwords differ from the access file.
-    shutil.rmtree(home.first_data, ignore_errors=True)
-    _run_alone(home, access, say)
-    durable_rename(home.first_data, home.data)
-    complete(home)
+    shutil.rmtree(member_dir.bootstrap_data_dir, ignore_errors=True)
+    _initialize_data_dir(member_dir, access, print_line)
+    durable_rename(member_dir.bootstrap_data_dir, member_dir.data_dir)
+    finalize_bootstrap(member_dir)
 
 
-def give_up(home: Home) -> None:
+def discard_incomplete_bootstrap(member_dir: MemberDir) -> None:
     """Delete the files of a cluster that was never completed, so that this machine can join another
     one."""
-    if os.path.exists(home.draft):
+    if os.path.exists(member_dir.draft_config_file):
         # With the files of a CA, the next cluster would appear to use TLS.
-        for path in (home.access_file, home.authority, home.authority_key):
+        for path in (member_dir.access_file, member_dir.ca_cert_file, member_dir.ca_key_file):
             with suppress(FileNotFoundError):
                 os.unlink(path)
         # Delete the draft last. After an interruption, it shows that the rest must be deleted, too.
         # An access file without a draft means that the machine has begun to join
-        # (see `main.prepare`).
-        os.unlink(home.draft)
+        # (see `main.prepare_member_dir`).
+        os.unlink(member_dir.draft_config_file)
 
 
-def complete(home: Home) -> None:
+def finalize_bootstrap(member_dir: MemberDir) -> None:
     """Put the settings of the first member in place, if its data is complete."""
-    if os.path.exists(home.draft) and os.path.exists(home.data):
-        durable_rename(home.draft, home.config)
+    if os.path.exists(member_dir.draft_config_file) and os.path.exists(member_dir.data_dir):
+        durable_rename(member_dir.draft_config_file, member_dir.config_file)
 
 
-def private_settings(path: str, url: str) -> dict[str, Any]:
+def load_settings_with_client_url(path: str, url: str) -> dict[str, Any]:
     """Return the settings in a file for `kvorum.embed.run`, with ``url`` as the only address for
     clients."""
     values = read_config_file(path).values
@@ -82,26 +95,35 @@ def private_settings(path: str, url: str) -> dict[str, Any]:
     return settings | {"listen_client_urls": url}
 
 
-def _run_alone(home: Home, access: ClusterAccess, say: Say) -> None:
+def _initialize_data_dir(
+    member_dir: MemberDir, access: ClusterAccess, print_line: LinePrinter
+) -> None:
     """Run the member briefly, where only this process can reach it, and create the users."""
-    with tempfile.TemporaryDirectory() as folder:  # the path of a socket must be short
-        private = f"unix://{folder}/kvorum"
-        settings = private_settings(home.draft, private) | {"data_dir": home.first_data, **_QUICK}
+    with tempfile.TemporaryDirectory() as directory:  # the path of a socket must be short
+        socket_url = f"unix://{directory}/kvorum"
+        settings = load_settings_with_client_url(member_dir.draft_config_file, socket_url) | {
+            "data_dir": member_dir.bootstrap_data_dir,
+            **_FAST_START_SETTINGS,
+        }
         settings["initial_cluster_state"] = "new"
         try:
-            with embed.run(**settings), Client(private) as client:
-                _make_users(client, access, say)
+            with embed.run(**settings), Client(socket_url) as client:
+                _create_users_and_enable_auth(client, access, print_line)
         except (ConfigError, StartError) as error:
-            raise Trouble(f"The member could not start: {error}. See its log: {home.log}") from None
+            raise SetupError(
+                f"The member could not start: {error}. See its log: {member_dir.log_file}"
+            ) from None
 
 
-def _make_users(client: Client, access: ClusterAccess, say: Say) -> None:
+def _create_users_and_enable_auth(
+    client: Client, access: ClusterAccess, print_line: LinePrinter
+) -> None:
     password = secrets.token_hex(10)
     client.auth.add_role("root")
     for name, secret in (("root", password), (access.user, access.password)):
         client.auth.add_user(name, password=secret)
         client.auth.grant_role(name, "root")
-    say(f"Created the cluster's root user with password {password} (shown only once)")
+    print_line(f"Created the cluster's root user with password {password} (shown only once)")
     # This comes last: etcd requires the user root with its role, and afterwards refuses this
     # client, which does not authenticate.
     client.auth.enable()

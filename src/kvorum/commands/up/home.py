@@ -11,18 +11,18 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvorum.common import memberdir
 from kvorum.common.directories import durable_rename
-from kvorum.common.memberdir import ACCESS_FILE, DIR_VARIABLE
+from kvorum.common.memberdir import CLIENT_ENV_FILE, DIR_ENV_VAR
 
 # Every start of a member imports this module, but does not need a client. So only the functions
 # that need one import it.
 if TYPE_CHECKING:
     from kvorum.client import Client
 
-MEMBERS: Final = "KVORUM_MEMBERS"
+MEMBERS_VARIABLE: Final = "KVORUM_MEMBERS"
 """The variable in ``kvorumctl.env`` that lists the other members for ``kvorumctl doctor``. They are
 not among the endpoints, because commands such as ``defrag`` would then run on all of them."""
-SHARED: Final = "/var/lib/kvorum"
-_UPDATING: Final = threading.Lock()
+SYSTEM_DIR: Final = "/var/lib/kvorum"
+_ACCESS_FILE_LOCK: Final = threading.Lock()
 
 
 class ClusterAccess(NamedTuple):
@@ -38,105 +38,107 @@ class ClusterAccess(NamedTuple):
     members: str = ""
     """The client URLs of the other members, separated by commas."""
 
-    def text(self) -> str:
-        return "".join(f"{_variable(name)}={value}\n" for name, value in self._asdict().items())
+    def format_env_file(self) -> str:
+        return "".join(f"{_get_env_name(name)}={value}\n" for name, value in self._asdict().items())
 
-    def client(self) -> Client:
+    def create_client(self) -> Client:
         from kvorum.client import Client
 
         return Client(
             self.endpoints, user=self.user, password=self.password, cacert=self.cacert or None
         )
 
-    def stranger(self, urls: list[str]) -> Client:
+    def create_anonymous_client(self, urls: list[str]) -> Client:
         """Return a client for these servers that does not authenticate."""
         from kvorum.client import Client
 
         return Client(urls, cacert=self.cacert or None)
 
 
-def _variable(field: str) -> str:
-    return MEMBERS if field == "members" else f"ETCDCTL_{field.upper()}"
+def _get_env_name(field: str) -> str:
+    return MEMBERS_VARIABLE if field == "members" else f"ETCDCTL_{field.upper()}"
 
 
-class Home:
+class MemberDir:
     """The paths of a member's files. Only their owner can read them."""
 
-    def __init__(self, folder: str) -> None:
-        self.folder = os.path.abspath(folder)
-        self.config = self._path("kvorum.yaml")
+    def __init__(self, path: str) -> None:
+        self.path = os.path.abspath(path)
+        self.config_file = self._join_path("kvorum.yaml")
         """Once this file exists, the member is complete, except for its certificate, which each
         start issues."""
-        self.draft = self._path("kvorum.yaml.new")
-        self.data = self._path("data")
-        self.first_data = self._path("data.new")
+        self.draft_config_file = self._join_path("kvorum.yaml.new")
+        self.data_dir = self._join_path("data")
+        self.bootstrap_data_dir = self._join_path("data.new")
         """The data of a new cluster until all of its users exist."""
-        self.log = self._path("kvorum.log")
-        self.access_file = self._path(ACCESS_FILE)
-        self.authority = self._path("tls", "authority.pem")
-        self.authority_key = self._path("tls", "authority.key")
-        self.certificate = self._path("tls", "member.pem")
+        self.log_file = self._join_path("kvorum.log")
+        self.access_file = self._join_path(CLIENT_ENV_FILE)
+        self.ca_cert_file = self._join_path("tls", "authority.pem")
+        self.ca_key_file = self._join_path("tls", "authority.key")
+        self.cert_file = self._join_path("tls", "member.pem")
         """The member's certificate with its key, so that both change in one step."""
-        self.join_key = self._path("join.key")
+        self.join_key_file = self._join_path("join.key")
         """The private key that decrypts the cluster's secrets while this machine joins. It is
         deleted once they have arrived."""
-        self.address = self._path("address")
+        self.address_file = self._join_path("address")
         """The advertised address, as of the last start at which the machine had it."""
-        self.backup_variables = self._path("backup.env")
+        self.backup_env_file = self._join_path("backup.env")
         """The environment variables with the credentials for the backup archive."""
-        self.join_backups = self._path("join.backups")
+        self.staged_backup_file = self._join_path("join.backups")
         """The cluster's settings for backups, until this machine has joined."""
-        self.replaced = self._path("replaced")
+        self.replaced_member_file = self._join_path("replaced")
         """The member that this machine replaces, as the user typed it. After an interruption, that
         member may already be removed from the cluster."""
 
-    def _path(self, *names: str) -> str:
-        return os.path.join(self.folder, *names)
+    def _join_path(self, *names: str) -> str:
+        return os.path.join(self.path, *names)
 
     @property
     def has_member(self) -> bool:
-        return os.path.exists(self.config) and os.path.exists(self.data)
+        return os.path.exists(self.config_file) and os.path.exists(self.data_dir)
 
-    def access(self) -> ClusterAccess | None:
+    def load_access(self) -> ClusterAccess | None:
         """Return the cluster's credentials; None if they are missing or this user cannot read
         them."""
-        found = {MEMBERS: "", **read_variables(self.access_file)}
+        variables = {MEMBERS_VARIABLE: "", **read_env_file_or_empty(self.access_file)}
         try:
-            return ClusterAccess(*(found[_variable(name)] for name in ClusterAccess._fields))
+            return ClusterAccess(
+                *(variables[_get_env_name(name)] for name in ClusterAccess._fields)
+            )
         except KeyError:
             return None
 
     def update_access(self, **changes: str) -> None:
         """Change fields of `ClusterAccess` in its file, and keep all other lines. Raises
         OSError."""
-        new = {_variable(name): value for name, value in changes.items()}
-        with _UPDATING:
-            found = read_variables(self.access_file)
-            if found and found | new != found:
-                lines = read(self.access_file).splitlines()
-                lines = [line for line in lines if line.partition("=")[0] not in new]
-                lines += [f"{name}={value}" for name, value in new.items()]
-                write(self.access_file, "".join(f"{line}\n" for line in lines))
+        updates = {_get_env_name(name): value for name, value in changes.items()}
+        with _ACCESS_FILE_LOCK:
+            variables = read_env_file_or_empty(self.access_file)
+            if variables and variables | updates != variables:
+                lines = read_text_or_empty(self.access_file).splitlines()
+                lines = [line for line in lines if line.partition("=")[0] not in updates]
+                lines += [f"{name}={value}" for name, value in updates.items()]
+                write_private_file(self.access_file, "".join(f"{line}\n" for line in lines))
 
 
-def write(path: str, content: str) -> None:
+def write_private_file(path: str, content: str) -> None:
     """Write a file atomically, even if the machine fails. Only its owner can read it."""
-    folder = os.path.dirname(path)
-    os.makedirs(folder, mode=0o700, exist_ok=True)
-    half = f"{path}.part"
+    directory = os.path.dirname(path)
+    os.makedirs(directory, mode=0o700, exist_ok=True)
+    temp_path = f"{path}.part"
     # The directory's owner may have put a link there, which root must not write through.
     with suppress(FileNotFoundError):
-        os.unlink(half)
-    with open(os.open(half, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        os.unlink(temp_path)
+    with open(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
         # If root edits the files of a service, the service's user must still be able to read them.
-        owner = os.stat(folder)
+        owner = os.stat(directory)
         if os.geteuid() == 0 and owner.st_uid != 0:
             os.fchown(file.fileno(), owner.st_uid, owner.st_gid)
         file.write(content.encode())
-    durable_rename(half, path)
+    durable_rename(temp_path, path)
 
 
-def read(path: str) -> str:
+def read_text_or_empty(path: str) -> str:
     """Return the contents of a file; empty if it does not exist."""
     try:
         with open(path, encoding="utf-8") as file:
@@ -145,37 +147,39 @@ def read(path: str) -> str:
         return ""
 
 
-def folder_for(environ: Mapping[str, str]) -> str:
+def get_default_member_path(environ: Mapping[str, str]) -> str:
     """Return the directory of this user's member."""
-    if named := environ.get(DIR_VARIABLE):
-        return named
-    return SHARED if os.geteuid() == 0 else _own(environ)
+    if path := environ.get(DIR_ENV_VAR):
+        return path
+    return SYSTEM_DIR if os.geteuid() == 0 else _get_user_member_path(environ)
 
 
-def _own(environ: Mapping[str, str]) -> str:
-    data = environ.get("XDG_DATA_HOME") or os.path.expanduser("~/.local/share")
-    return os.path.join(data, "kvorum")
+def _get_user_member_path(environ: Mapping[str, str]) -> str:
+    base_dir = environ.get("XDG_DATA_HOME") or os.path.expanduser("~/.local/share")
+    return os.path.join(base_dir, "kvorum")
 
 
-def home_here(environ: Mapping[str, str]) -> Home:
+def find_local_member_dir(environ: Mapping[str, str]) -> MemberDir:
     """Return the directory of the member on this machine: the user's own, or else the system's."""
-    own = Home(folder_for(environ))
-    if environ.get(DIR_VARIABLE) or os.access(own.access_file, os.R_OK):
-        return own
-    return Home(SHARED)
+    user_dir = MemberDir(get_default_member_path(environ))
+    if environ.get(DIR_ENV_VAR) or os.access(user_dir.access_file, os.R_OK):
+        return user_dir
+    return MemberDir(SYSTEM_DIR)
 
 
-def home_with(data_dir: str) -> Home | None:
+def find_member_dir_by_data_dir(data_dir: str) -> MemberDir | None:
     """Return the directory of the member with this data; None if ``kvorum up`` did not create
     it."""
-    home = Home(os.path.dirname(os.path.abspath(data_dir)))
-    is_its = home.data == os.path.abspath(data_dir) and os.path.exists(home.access_file)
-    return home if is_its else None
+    member_dir = MemberDir(os.path.dirname(os.path.abspath(data_dir)))
+    matches = member_dir.data_dir == os.path.abspath(data_dir) and os.path.exists(
+        member_dir.access_file
+    )
+    return member_dir if matches else None
 
 
-def read_variables(path: str) -> dict[str, str]:
+def read_env_file_or_empty(path: str) -> dict[str, str]:
     """Return the variables in a file with lines of ``NAME=value``; empty if it cannot be read."""
     try:
-        return memberdir.read_variables(path)
+        return memberdir.read_env_file(path)
     except OSError:
         return {}

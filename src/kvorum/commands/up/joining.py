@@ -16,253 +16,295 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from kvorum.client.data import Member
 from kvorum.client.errors import Error
 from kvorum.commands.up import backups, invitations
-from kvorum.commands.up.authority import hash_of
-from kvorum.commands.up.certificates import authority_of
-from kvorum.commands.up.decide import choose_name, listed
-from kvorum.commands.up.errors import Trouble
-from kvorum.commands.up.home import ClusterAccess, Home, read, write
+from kvorum.commands.up.authority import compute_ca_hash
+from kvorum.commands.up.certificates import load_ca
+from kvorum.commands.up.decide import choose_member_name, format_initial_cluster
+from kvorum.commands.up.errors import SetupError
+from kvorum.commands.up.home import ClusterAccess, MemberDir, read_text_or_empty, write_private_file
 from kvorum.commands.up.replacing import (
-    PATIENCE,
-    PAUSE,
-    Connect,
-    Say,
-    find,
-    intend,
-    is_passing,
-    remove,
-    runs,
+    RETRY_INTERVAL_SECONDS,
+    RETRY_TIMEOUT_SECONDS,
+    ClientFactory,
+    LinePrinter,
+    find_member,
+    is_member_running,
+    is_transient_error,
+    record_pending_replacement,
+    remove_member,
 )
-from kvorum.commands.up.sealing import new_private_key
-from kvorum.commands.up.tokens import Token
+from kvorum.commands.up.sealing import generate_private_key
+from kvorum.commands.up.tokens import JoinToken
 from kvorum.common import errors
-from kvorum.common.net.tls.context import verify_as_go
+from kvorum.common.net.tls.context import set_go_compatible_verify_flags
 
 if TYPE_CHECKING:
     from kvorum.client import Client
 
-_CONNECT_SECONDS: Final = 5.0
-_STEADY_SECONDS: Final = 8.0
+_CONNECT_TIMEOUT_SECONDS: Final = 5.0
+_STABILIZATION_SECONDS: Final = 8.0
 """After a change of its members, a healthy cluster refuses to grow for less than this time."""
 
 
-class InvitingServer(NamedTuple):
+class VerifiedServerInfo(NamedTuple):
     """The server that a token names, once its identity was checked."""
 
-    authority: str
+    ca_certificate: str
     """The CA certificate that identifies the cluster; empty without TLS."""
-    here: str
+    local_host: str
     """This machine's address, as the server sees it."""
 
 
-def meet(token: Token) -> InvitingServer:
+def verify_server_identity(token: JoinToken) -> VerifiedServerInfo:
     """Connect to the token's server, and check its identity without sending it any secret. Raises
     Trouble."""
     host, _, port = token.address.rpartition(":")
     try:
-        with socket.create_connection((host.strip("[]"), int(port)), _CONNECT_SECONDS) as line:
-            here = str(line.getsockname()[0])
-            return InvitingServer(_authority(line, token) if token.has_tls else "", here)
+        with socket.create_connection(
+            (host.strip("[]"), int(port)), _CONNECT_TIMEOUT_SECONDS
+        ) as sock:
+            local_host = str(sock.getsockname()[0])
+            return VerifiedServerInfo(
+                _fetch_ca_certificate(sock, token) if token.has_tls else "", local_host
+            )
     except ssl.SSLError as error:
-        raise _stranger(token, f"the TLS handshake failed ({error.reason})") from None
+        raise _make_wrong_cluster_error(
+            token, f"the TLS handshake failed ({error.reason})"
+        ) from None
     except (OSError, ValueError) as error:
-        why = str(getattr(error, "strerror", None) or error or "no response").lower()
-        raise Trouble(
-            f"Cannot connect to {token.address}: {why}. Check that the member is running and that"
+        reason = str(getattr(error, "strerror", None) or error or "no response").lower()
+        raise SetupError(
+            f"Cannot connect to {token.address}: {reason}. Check that the member is running and that"
             " no firewall blocks the connection. To join through another member, run `kvorumctl"
             " member token` on its machine and use that token."
         ) from None
 
 
-def _authority(line: socket.socket, token: Token) -> str:
+def _fetch_ca_certificate(sock: socket.socket, token: JoinToken) -> str:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE  # the CA is not known yet
-    with context.wrap_socket(line) as secure:
+    with context.wrap_socket(sock) as tls_sock:
         # Python has a public method for this only since 3.13.
-        chain = secure._sslobj.get_unverified_chain()  # type: ignore[attr-defined]
+        chain = tls_sock._sslobj.get_unverified_chain()  # type: ignore[attr-defined]
     for certificate in chain or ():
-        text = str(certificate.public_bytes())
-        # Any server can send this certificate, because it is public. `fetch_papers` detects an
+        pem = str(certificate.public_bytes())
+        # Any server can send this certificate, because it is public. `fetch_cluster_secrets` detects an
         # impostor before sending it a secret, because the CA has not signed its certificate.
-        if hash_of(text) == token.authority:
-            return text
-    raise _stranger(token, "its certificate is from a different CA")
+        if compute_ca_hash(pem) == token.ca_hash:
+            return pem
+    raise _make_wrong_cluster_error(token, "its certificate is from a different CA")
 
 
-def _stranger(token: Token, why: str) -> Trouble:
-    return Trouble(
+def _make_wrong_cluster_error(token: JoinToken, reason: str) -> SetupError:
+    return SetupError(
         f"The server at {token.address} does not belong to the cluster that issued this token:"
-        f" {why}. No credentials were sent. Check the address. If it is correct, either the cluster"
+        f" {reason}. No credentials were sent. Check the address. If it is correct, either the cluster"
         " was recreated and you need a new token, or someone is intercepting the connection."
     )
 
 
-def fetch_papers(
-    home: Home, token: Token, server: InvitingServer, who: str, *, say: Say
+def fetch_cluster_secrets(
+    member_dir: MemberDir,
+    token: JoinToken,
+    server: VerifiedServerInfo,
+    machine: str,
+    *,
+    print_line: LinePrinter,
 ) -> ClusterAccess:
     """Get the cluster's secrets, unless this machine has them already, and use up the token in
     either case. Raises Trouble, and the client's errors."""
     from kvorum.client import Client
 
-    access = home.access()
+    access = member_dir.load_access()
     if access is not None:
-        check_same_cluster(home, token)
+        check_same_cluster(member_dir, token)
     else:
         # Write the key to disk before using the token. After an interruption, the token admits only
         # the machine that has this key.
-        private_key = read(home.join_key) or new_private_key()
-        write(home.join_key, private_key)
-        tls = _trusting(server.authority) if token.has_tls else None
+        private_key = read_text_or_empty(member_dir.join_key_file) or generate_private_key()
+        write_private_file(member_dir.join_key_file, private_key)
+        tls = _create_tls_context(server.ca_certificate) if token.has_tls else None
         with Client(token.url, user=token.user, password=token.password, tls=tls) as client:
-            papers = invitations.ask(client, token, private_key, who, say=say)
-        access = _keep(home, token, papers)
+            secrets = invitations.request_cluster_secrets(
+                client, token, private_key, machine, print_line=print_line
+            )
+        access = _save_cluster_secrets(member_dir, token, secrets)
     access = access._replace(endpoints=token.url)  # it may name an earlier member on this machine
-    with access.client() as client:
-        invitations.withdraw(client, token.user)
+    with access.create_client() as client:
+        invitations.revoke_join_token(client, token.user)
     with suppress(FileNotFoundError):
-        os.unlink(home.join_key)
+        os.unlink(member_dir.join_key_file)
     return access
 
 
-def _keep(home: Home, token: Token, papers: invitations.Papers) -> ClusterAccess:
-    if papers.authority.certificate:
-        write(home.authority, papers.authority.certificate)
-        write(home.authority_key, papers.authority.key)
-    if papers.backups:
-        backups.receive(home, backups.Setup(*papers.backups))
-    cacert = home.authority if token.has_tls else ""
-    access = ClusterAccess(token.url, papers.user, papers.password, cacert)
+def _save_cluster_secrets(
+    member_dir: MemberDir, token: JoinToken, secrets: invitations.ClusterSecrets
+) -> ClusterAccess:
+    if secrets.ca.certificate:
+        write_private_file(member_dir.ca_cert_file, secrets.ca.certificate)
+        write_private_file(member_dir.ca_key_file, secrets.ca.key)
+    if secrets.backups:
+        backups.stage_backup_config(member_dir, backups.BackupConfig(*secrets.backups))
+    cacert = member_dir.ca_cert_file if token.has_tls else ""
+    access = ClusterAccess(token.url, secrets.user, secrets.password, cacert)
     # This comes after the CA: if this file exists, the next attempt assumes that all are complete.
-    write(home.access_file, access.text())
+    write_private_file(member_dir.access_file, access.format_env_file())
     return access
 
 
-def _trusting(authority: str) -> ssl.SSLContext:
+def _create_tls_context(ca_certificate: str) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    verify_as_go(context)
-    context.load_verify_locations(cadata=authority)
+    set_go_compatible_verify_flags(context)
+    context.load_verify_locations(cadata=ca_certificate)
     return context
 
 
-def check_same_cluster(home: Home, token: Token) -> None:
+def check_same_cluster(member_dir: MemberDir, token: JoinToken) -> None:
     """Raise Trouble if the files on this machine belong to another cluster."""
-    authority = authority_of(home).first_certificate
-    if token.has_tls != bool(authority) or (authority and hash_of(authority) != token.authority):
-        raise Trouble(
-            f"{home.folder} contains a member of a different cluster. Choose another directory with"
+    ca_certificate = load_ca(member_dir).original_certificate
+    if token.has_tls != bool(ca_certificate) or (
+        ca_certificate and compute_ca_hash(ca_certificate) != token.ca_hash
+    ):
+        raise SetupError(
+            f"{member_dir.path} contains a member of a different cluster. Choose another directory with"
             " --data-dir, or delete this one if you no longer need its data."
         )
 
 
-class NewMember(NamedTuple):
+class NewMemberSpec(NamedTuple):
     """The member that a machine asks the cluster to add."""
 
     peer_url: str
     host: str
     name: str
     """If empty, the name is derived from the host."""
-    replaced: str
+    replaces: str
     """The name or id of the member that it replaces; empty for none."""
 
 
-def enter(home: Home, access: ClusterAccess, new: NewMember, say: Say) -> tuple[str, str]:
+def add_to_cluster(
+    member_dir: MemberDir, access: ClusterAccess, spec: NewMemberSpec, print_line: LinePrinter
+) -> tuple[str, str]:
     """Add this machine's member, which has no data yet, to the cluster. Return its name, and all
     members in the form of ``--initial-cluster``. Raises Trouble, and the client's errors."""
-    with access.client() as client:
+    with access.create_client() as client:
         # This comes first because the replaced member may be an earlier one on this machine.
-        old = _replaced(home, client.cluster.members(), new.replaced) if new.replaced else None
-        own = _own_place(client, new.peer_url, access.stranger, say)
+        old_member = (
+            _find_member_to_replace(member_dir, client.cluster.members(), spec.replaces)
+            if spec.replaces
+            else None
+        )
+        local_member = _reuse_or_remove_member_entry(
+            client, spec.peer_url, access.create_anonymous_client, print_line
+        )
         # Do this before adding the new member, because the majority is counted from all members,
         # including those that are down.
-        if old is not None and not runs(old, access.stranger):
-            remove(client, old.id)
-            say(f"Removed {old.name or new.replaced} from the cluster. It was not running.")
-            old = None
-        others = {member.name for member in client.cluster.members() if member != own}
-        name = choose_name(new.name, new.host, others)
-        own = own or _add(client, new.peer_url, access.stranger, say)
-        if old is not None:
-            intend(client, old.id, own.id)
-        return name, listed(client.cluster.members(), own.id, name)
+        if old_member is not None and not is_member_running(
+            old_member, access.create_anonymous_client
+        ):
+            remove_member(client, old_member.id)
+            print_line(
+                f"Removed {old_member.name or spec.replaces} from the cluster. It was not running."
+            )
+            old_member = None
+        taken_names = {member.name for member in client.cluster.members() if member != local_member}
+        name = choose_member_name(spec.name, spec.host, taken_names)
+        local_member = local_member or _add_learner(
+            client, spec.peer_url, access.create_anonymous_client, print_line
+        )
+        if old_member is not None:
+            record_pending_replacement(client, old_member.id, local_member.id)
+        return name, format_initial_cluster(client.cluster.members(), local_member.id, name)
 
 
-def _replaced(home: Home, members: list[Member], name: str) -> Member | None:
+def _find_member_to_replace(
+    member_dir: MemberDir, members: list[Member], name: str
+) -> Member | None:
     """Return the member to replace; None if an interrupted attempt has removed it. Raises Trouble
     if it never existed: with a misspelled name, the cluster would only grow."""
-    old = find(members, name)
-    if old is not None:
-        write(home.replaced, name)
-    elif read(home.replaced) != name:
-        raise Trouble(
+    old_member = find_member(members, name)
+    if old_member is not None:
+        write_private_file(member_dir.replaced_member_file, name)
+    elif read_text_or_empty(member_dir.replaced_member_file) != name:
+        raise SetupError(
             f"Cannot replace {name}: the cluster has no member with this name. To see all members,"
             " run `kvorumctl member list` on a machine in the cluster. To join without replacing a"
             " member, omit --replace."
         )
-    return old
+    return old_member
 
 
-def _own_place(client: Client, peer_url: str, connect: Connect, say: Say) -> Member | None:
+def _reuse_or_remove_member_entry(
+    client: Client, peer_url: str, connect: ClientFactory, print_line: LinePrinter
+) -> Member | None:
     """Return the cluster's entry for this machine, if an interrupted attempt has added it. If its
     member has run, its data is lost, so remove the entry and return None. Raises Trouble."""
-    own = _at(client.cluster.members(), peer_url)
-    if own is None or not own.name:
-        return own
-    if runs(own, connect):
-        raise Trouble(
-            f"{own.name} is already running at {peer_url}, which is also this machine's address."
+    local_member = _find_member_by_peer_url(client.cluster.members(), peer_url)
+    if local_member is None or not local_member.name:
+        return local_member
+    if is_member_running(local_member, connect):
+        raise SetupError(
+            f"{local_member.name} is already running at {peer_url}, which is also this machine's address."
             " Choose another address for this member with --advertise."
         )
-    remove(client, own.id)
-    say(f"The data of {own.name} is missing from this machine, so it joins as a new member.")
+    remove_member(client, local_member.id)
+    print_line(
+        f"The data of {local_member.name} is missing from this machine, so it joins as a new member."
+    )
     return None
 
 
-def _at(members: list[Member], peer_url: str) -> Member | None:
+def _find_member_by_peer_url(members: list[Member], peer_url: str) -> Member | None:
     return next((member for member in members if peer_url in member.peer_urls), None)
 
 
-def _add(client: Client, peer_url: str, connect: Connect, say: Say) -> Member:
+def _add_learner(
+    client: Client, peer_url: str, connect: ClientFactory, print_line: LinePrinter
+) -> Member:
     """Add a learner to the cluster. This waits until the cluster is stable and no other learner is
     left."""
-    began = time.monotonic()
-    told = ""
+    started_at = time.monotonic()
+    last_message = ""
     while True:
         try:
             return client.cluster.add_member(peer_url, learner=True)
         except Error as error:
-            waited, why = time.monotonic() - began, error.message
-            if why != errors.TooManyLearners.message and not is_passing(error):
+            waited, message = time.monotonic() - started_at, error.message
+            if message != errors.TooManyLearners.message and not is_transient_error(error):
                 raise
-        if why == errors.Unhealthy.message and waited > _STEADY_SECONDS:
-            _blame_missing(client, connect)
-        if waited > PATIENCE:
-            raise Trouble(
-                f"The cluster cannot add a member now: {why}. If a learner is left over from an"
+        if message == errors.Unhealthy.message and waited > _STABILIZATION_SECONDS:
+            _require_all_members_running(client, connect)
+        if waited > RETRY_TIMEOUT_SECONDS:
+            raise SetupError(
+                f"The cluster cannot add a member now: {message}. If a learner is left over from an"
                 " earlier attempt, find its ID with `kvorumctl member list`, then run `kvorumctl"
                 " member remove ID`."
             )
-        if why != told:
-            reason = _REASONS.get(why, why)
-            say(f"Waiting: {reason}.")
-            told = why
-        time.sleep(PAUSE)
-        own = _at(client.cluster.members(), peer_url)
-        if own is not None:  # the response was lost
-            return own
+        if message != last_message:
+            reason = _WAIT_REASONS.get(message, message)
+            print_line(f"Waiting: {reason}.")
+            last_message = message
+        time.sleep(RETRY_INTERVAL_SECONDS)
+        local_member = _find_member_by_peer_url(client.cluster.members(), peer_url)
+        if local_member is not None:  # the response was lost
+            return local_member
 
 
-_REASONS: Final = {
+_WAIT_REASONS: Final = {
     errors.TooManyLearners.message: "another new member is still copying data",
     errors.Unhealthy.message: "the cluster needs a few seconds after its last change",
 }
 
 
-def _blame_missing(client: Client, connect: Connect) -> None:
+def _require_all_members_running(client: Client, connect: ClientFactory) -> None:
     """Raise Trouble if a member does not respond."""
-    missing = next((one for one in client.cluster.members() if not runs(one, connect)), None)
+    missing = next(
+        (member for member in client.cluster.members() if not is_member_running(member, connect)),
+        None,
+    )
     if missing is not None:
         name = missing.name or f"{missing.id:x}"
-        raise Trouble(
+        raise SetupError(
             f"{name} is not running. If you added a member now, the cluster could not survive"
             f" another failure. Start {name} and run this command again. If {name} is permanently"
             f" lost, replace it with this machine: add --replace {name}"

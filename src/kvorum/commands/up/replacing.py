@@ -20,14 +20,14 @@ from kvorum.common import errors
 if TYPE_CHECKING:
     from kvorum.client import Client
 
-_ROLE: Final = re.compile("kvorum-replace-([0-9a-f]+)-([0-9a-f]+)")
+_REPLACEMENT_ROLE_PATTERN: Final = re.compile("kvorum-replace-([0-9a-f]+)-([0-9a-f]+)")
 """The form of the roles' names, which contain the IDs of the old member and its successor."""
-PAUSE: Final = 0.25
+RETRY_INTERVAL_SECONDS: Final = 0.25
 """The interval in seconds at which a request is retried while the cluster cannot carry it out."""
-PATIENCE: Final = 60.0
+RETRY_TIMEOUT_SECONDS: Final = 60.0
 """How long to wait for the cluster to become stable, in seconds. It takes 5 seconds after each
 start of a member."""
-NOT_YET: Final = frozenset(
+TRANSIENT_ERROR_MESSAGES: Final = frozenset(
     {
         errors.LearnerNotReady.message,
         errors.MemberNotEnoughStarted.message,
@@ -35,28 +35,30 @@ NOT_YET: Final = frozenset(
     }
 )
 
-_ANSWER_SECONDS: Final = 6.0
+_PROBE_TIMEOUT_SECONDS: Final = 6.0
 """How long to wait for a busy member. If a member is not running, the connection fails at once."""
 
-Connect = Callable[[list[str]], "Client"]
+ClientFactory = Callable[[list[str]], "Client"]
 """Returns a client for these servers that does not authenticate."""
-Say = Callable[[str], object]
+LinePrinter = Callable[[str], object]
 """Prints one line about the progress."""
 
 
-def find(members: Iterable[Member], name: str) -> Member | None:
+def find_member(members: Iterable[Member], name: str) -> Member | None:
     """Return the member with this name, or with this hexadecimal id."""
     return next((member for member in members if name in (member.name, f"{member.id:x}")), None)
 
 
-def runs(member: Member, connect: Connect, seconds: float = _ANSWER_SECONDS) -> bool:
+def is_member_running(
+    member: Member, connect: ClientFactory, timeout: float = _PROBE_TIMEOUT_SECONDS
+) -> bool:
     """Whether a member responds to this machine. An error from the member counts as a response."""
     if not member.client_urls:
         return False  # the member has never run
     with connect(member.client_urls) as client:
         try:
             # A member can respond to a serializable read even if the cluster has no majority.
-            client.with_options(timeout=seconds, serializable=True).get("kvorum")
+            client.with_options(timeout=timeout, serializable=True).get("kvorum")
         except (Unavailable, OutcomeUnknown):
             return False
         except Error:
@@ -64,81 +66,96 @@ def runs(member: Member, connect: Connect, seconds: float = _ANSWER_SECONDS) -> 
     return True
 
 
-class _Replacement(NamedTuple):
+class _PendingReplacement(NamedTuple):
     role: str
-    old: int
-    successor: int
+    old_id: int
+    new_id: int
 
 
-def _replacements(client: Client) -> list[_Replacement]:
-    found = filter(None, map(_ROLE.fullmatch, client.auth.roles()))
-    return [_Replacement(one[0], int(one[1], 16), int(one[2], 16)) for one in found]
+def _list_pending_replacements(client: Client) -> list[_PendingReplacement]:
+    matches = filter(None, map(_REPLACEMENT_ROLE_PATTERN.fullmatch, client.auth.roles()))
+    return [
+        _PendingReplacement(match[0], int(match[1], 16), int(match[2], 16)) for match in matches
+    ]
 
 
-def intend(client: Client, old: int, successor: int) -> None:
-    """Store that ``old`` is to be removed once ``successor`` can vote. This overrides earlier
+def record_pending_replacement(client: Client, old_id: int, new_id: int) -> None:
+    """Store that ``old_id`` is to be removed once ``new_id`` can vote. This overrides earlier
     choices of a successor."""
-    for earlier in _replacements(client):
-        if earlier.old == old:
-            _delete(client, earlier.role)
-    role = f"kvorum-replace-{old:x}-{successor:x}"
-    persist(lambda: client.auth.add_role(role), errors.RoleAlreadyExist.message)
+    for earlier in _list_pending_replacements(client):
+        if earlier.old_id == old_id:
+            _delete_role(client, earlier.role)
+    role = f"kvorum-replace-{old_id:x}-{new_id:x}"
+    retry_request(lambda: client.auth.add_role(role), errors.RoleAlreadyExist.message)
 
 
-def successor_of(client: Client, old: int) -> int:
+def get_replacement_id(client: Client, old_id: int) -> int:
     """Return the id of the member that was chosen, or 0."""
-    return next((one.successor for one in _replacements(client) if one.old == old), 0)
+    return next(
+        (
+            pending.new_id
+            for pending in _list_pending_replacements(client)
+            if pending.old_id == old_id
+        ),
+        0,
+    )
 
 
-def promote(client: Client, member: int) -> None:
+def promote_learner(client: Client, member_id: int) -> None:
     """Promote a learner, and return once it can vote. This waits until it has copied all data.
     Raises the client's errors."""
-    persist(lambda: client.cluster.promote_member(member), errors.MemberNotLearner.message)
+    retry_request(lambda: client.cluster.promote_member(member_id), errors.MemberNotLearner.message)
 
 
-def remove(client: Client, member: int) -> None:
+def remove_member(client: Client, member_id: int) -> None:
     """Remove a member, and return once this is done. Raises the client's errors."""
-    persist(lambda: client.cluster.remove_member(member), errors.MemberNotFound.message)
+    retry_request(lambda: client.cluster.remove_member(member_id), errors.MemberNotFound.message)
 
 
-def remove_replaced(client: Client, successor: int, say: Say) -> None:
-    """Remove the members that ``successor`` replaces. It must be able to vote. Raises the client's
+def remove_replaced_members(client: Client, new_id: int, print_line: LinePrinter) -> None:
+    """Remove the members that ``new_id`` replaces. It must be able to vote. Raises the client's
     errors."""
-    for one in _replacements(client):
-        old = next((member for member in client.cluster.members() if member.id == one.old), None)
-        if old is not None and one.successor == successor:
-            remove(client, old.id)
-            say(f"Removed {old.name or f'{old.id:x}'} from the cluster. It has been replaced.")
-            old = None
+    for pending in _list_pending_replacements(client):
+        old_member = next(
+            (member for member in client.cluster.members() if member.id == pending.old_id), None
+        )
+        if old_member is not None and pending.new_id == new_id:
+            remove_member(client, old_member.id)
+            print_line(
+                f"Removed {old_member.name or f'{old_member.id:x}'} from the cluster. It has been replaced."
+            )
+            old_member = None
         # Delete the role after the member: until then, the role shows what is left to do.
-        if old is None:
-            _delete(client, one.role)
+        if old_member is None:
+            _delete_role(client, pending.role)
 
 
-def _delete(client: Client, role: str) -> None:
-    persist(lambda: client.auth.delete_role(role), errors.RoleNotFound.message)
+def _delete_role(client: Client, role: str) -> None:
+    retry_request(lambda: client.auth.delete_role(role), errors.RoleNotFound.message)
 
 
-def persist(do: Callable[[], object], done: str) -> None:
-    """Repeat a request until it succeeds. The error message ``done`` means that an earlier attempt
+def retry_request(send: Callable[[], object], done_message: str) -> None:
+    """Repeat a request until it succeeds. The error message ``done_message`` means that an earlier attempt
     has succeeded."""
-    end = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + RETRY_TIMEOUT_SECONDS
     while True:
         try:
-            do()
+            send()
         except Error as error:
-            if error.message == done:
+            if error.message == done_message:
                 return
             if error.message == errors.LearnerNotReady.message:
                 # The learner is still copying data, which may take long.
-                end = time.monotonic() + PATIENCE
-            elif time.monotonic() > end or not is_passing(error):
+                deadline = time.monotonic() + RETRY_TIMEOUT_SECONDS
+            elif time.monotonic() > deadline or not is_transient_error(error):
                 raise
         else:
             return
-        time.sleep(PAUSE)
+        time.sleep(RETRY_INTERVAL_SECONDS)
 
 
-def is_passing(error: Error) -> bool:
+def is_transient_error(error: Error) -> bool:
     """Whether the same request may succeed a little later."""
-    return error.message in NOT_YET or isinstance(error, Unavailable | OutcomeUnknown)
+    return error.message in TRANSIENT_ERROR_MESSAGES or isinstance(
+        error, Unavailable | OutcomeUnknown
+    )

@@ -5,32 +5,32 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from kvorum.commands.up.errors import Trouble
+from kvorum.commands.up.errors import SetupError
 from kvorum.common.config import ServerConfig
 from kvorum.common.net.urls import URL
-from kvorum.member.ipc.lastwords import LastWords
+from kvorum.member.ipc.lastwords import ExitReport
 
 
-def described(words: LastWords) -> str:
+def format_exit_report(report: ExitReport) -> str:
     """Return the reason and the advice, for the terminal."""
-    from kvorum.sidecar.insight.lastwords import as_message
-    from kvorum.sidecar.insight.rules.stopped import what_to_do, why
+    from kvorum.sidecar.insight.lastwords import exit_report_to_proto
+    from kvorum.sidecar.insight.rules.stopped import describe_exit_cause, suggest_fix_for_exit
 
-    said = as_message(words)
-    return f"The member stopped because {why(said)}: {words.error}\n{what_to_do(said)}"
+    message = exit_report_to_proto(report)
+    return f"The member stopped because {describe_exit_cause(message)}: {report.error}\n{suggest_fix_for_exit(message)}"
 
 
 @contextmanager
-def leaving_words(config: ServerConfig, url: URL) -> Iterator[None]:
+def report_listen_failure(config: ServerConfig, url: URL) -> Iterator[None]:
     """Leave the member's last words if the ``with`` block finds that it cannot listen on a URL."""
     try:
         yield
-    except Trouble as trouble:
-        if isinstance(reason := trouble.__context__, OSError):
-            from kvorum.embed.farewell import Farewell
-            from kvorum.member.server.errors import CannotListen
+    except SetupError as setup_error:
+        if isinstance(reason := setup_error.__context__, OSError):
+            from kvorum.embed.farewell import ExitReporter
+            from kvorum.member.server.errors import ListenError
 
-            error = CannotListen(url, reason)
+            error = ListenError(url, reason)
             error.__cause__ = reason
-            Farewell(config).leave(error)
+            ExitReporter(config).report_exit(error)
         raise

@@ -8,13 +8,13 @@ from pathlib import Path
 class BoltError(Exception):
     """Raised when a bolt file is invalid. ``page`` is the number of the damaged page, if known."""
 
-    def __init__(self, path: Path, why: str, *, page: int | None = None) -> None:
+    def __init__(self, path: Path, reason: str, *, page: int | None = None) -> None:
         self.path = path
-        self.why = why
+        self.reason = reason
         self.page = page
-        place = f"{path}" if page is None else f"{path}: page {page}"
-        super().__init__(f"bolt: {place}: {why}")
+        location = f"{path}" if page is None else f"{path}: page {page}"
+        super().__init__(f"bolt: {location}: {reason}")
 
 
-class BoltLocked(BoltError):
+class BoltLockedError(BoltError):
     """Raised when another process has the bolt file open for writing."""

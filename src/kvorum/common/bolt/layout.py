@@ -22,22 +22,22 @@ from __future__ import annotations
 from struct import Struct
 from typing import Final, NamedTuple
 
-PAGE_HEAD: Final = Struct("<QHHI")
+PAGE_HEADER: Final = Struct("<QHHI")
 LEAF_ELEMENT: Final = Struct("<IIII")
 BRANCH_ELEMENT: Final = Struct("<IIQ")
-BUCKET_HEAD: Final = Struct("<QQ")
-_META: Final = Struct("<IIIIQQQQQ")
-_CHECKSUM: Final = Struct("<Q")
+BUCKET_HEADER: Final = Struct("<QQ")
+_META_STRUCT: Final = Struct("<IIIIQQQQQ")
+_CHECKSUM_STRUCT: Final = Struct("<Q")
 
-META_SIZE: Final = _META.size + _CHECKSUM.size
+META_SIZE: Final = _META_STRUCT.size + _CHECKSUM_STRUCT.size
 ELEMENT_SIZE: Final = 16
-assert LEAF_ELEMENT.size == BRANCH_ELEMENT.size == PAGE_HEAD.size == ELEMENT_SIZE
+assert LEAF_ELEMENT.size == BRANCH_ELEMENT.size == PAGE_HEADER.size == ELEMENT_SIZE
 
 # Page flags, which define what a page contains.
-BRANCH: Final = 0x01
-LEAF: Final = 0x02
-META: Final = 0x04
-FREELIST: Final = 0x10
+BRANCH_PAGE: Final = 0x01
+LEAF_PAGE: Final = 0x02
+META_PAGE: Final = 0x04
+FREELIST_PAGE: Final = 0x10
 BUCKET_FLAG: Final = 0x01
 """The flag of a leaf element (not of a page) whose value is a bucket."""
 
@@ -52,14 +52,14 @@ The next process that opens the file for writing searches for the free pages.
 MIN_PAGE_SIZE: Final = 1024
 MAX_PAGE_SIZE: Final = MIN_PAGE_SIZE << 14
 """The largest page size for which bbolt can find the second meta."""
-MAX_KEY: Final = 32768
-MAX_VALUE: Final = (1 << 31) - 2
+MAX_KEY_BYTES: Final = 32768
+MAX_VALUE_BYTES: Final = (1 << 31) - 2
 # The page header has 16 bits for the number of elements.
 MAX_ELEMENTS: Final = 0xFFFF - 1
 """The maximum number of elements that bbolt writes to a page. With more, it panics."""
 
 
-class Meta(NamedTuple):
+class MetaPage(NamedTuple):
     """The starting point for reading a file, as of one transaction.
 
     ``page_size`` is in bytes. ``root`` and ``freelist`` are page numbers. ``high_water`` is the
@@ -74,7 +74,7 @@ class Meta(NamedTuple):
 
     def encode(self) -> bytes:
         """Encode the meta as `META_SIZE` bytes, ending with the checksum."""
-        body = _META.pack(
+        body = _META_STRUCT.pack(
             MAGIC,
             VERSION,
             self.page_size,
@@ -85,29 +85,29 @@ class Meta(NamedTuple):
             self.high_water,
             self.transaction,
         )
-        return body + _CHECKSUM.pack(fnv1a(body))
+        return body + _CHECKSUM_STRUCT.pack(fnv1a(body))
 
 
-def decode_meta(data: bytes) -> Meta:
+def decode_meta(data: bytes) -> MetaPage:
     """Decode the meta at the start of ``data``.
 
     Raises ValueError with the reason if it is invalid.
     """
     if len(data) < META_SIZE:
         raise ValueError("the file is too short")
-    fields = _META.unpack_from(data)
+    fields = _META_STRUCT.unpack_from(data)
     magic, version, page_size, _, root, _, freelist, high_water, transaction = fields
     if magic != MAGIC:
         raise ValueError("not a bolt file")
     if version != VERSION:
         raise ValueError(f"unknown format version {version}")
-    (checksum,) = _CHECKSUM.unpack_from(data, _META.size)
-    if checksum != fnv1a(data[: _META.size]):
+    (checksum,) = _CHECKSUM_STRUCT.unpack_from(data, _META_STRUCT.size)
+    if checksum != fnv1a(data[: _META_STRUCT.size]):
         raise ValueError("the meta page has a wrong checksum")
     # The page size is a power of two: the page size of the system that wrote the file.
     if page_size & page_size - 1 or not MIN_PAGE_SIZE <= page_size <= MAX_PAGE_SIZE:
         raise ValueError(f"invalid page size {page_size}")
-    return Meta(page_size, root, freelist, high_water, transaction)
+    return MetaPage(page_size, root, freelist, high_water, transaction)
 
 
 def fnv1a(data: bytes) -> int:

@@ -1,14 +1,14 @@
 """The settings of a member. Flags, environment variables and a configuration file become one
 immutable `ServerConfig`.
 
-Programs that embed a member call `make_config`; the command line of the server calls `load`.
+Programs that embed a member call `make_config`; the command line of the server calls `load_config`.
 """
 
-from kvorum.common.config.check import compaction_retention
+from kvorum.common.config.check import parse_compaction_retention
 from kvorum.common.config.faults import ConfigError, FlagError
-from kvorum.common.config.gates import FeatureGates, parse_gates
-from kvorum.common.config.load import load
-from kvorum.common.config.resolve import Resolved, make_config
+from kvorum.common.config.gates import FeatureGates, parse_feature_gates
+from kvorum.common.config.load import load_config
+from kvorum.common.config.resolve import ResolvedConfig, make_config
 from kvorum.common.config.server import ServerConfig
 from kvorum.common.net.urls import parse_urls
 
@@ -16,11 +16,11 @@ __all__ = [
     "ConfigError",
     "FeatureGates",
     "FlagError",
-    "Resolved",
+    "ResolvedConfig",
     "ServerConfig",
-    "compaction_retention",
-    "load",
+    "load_config",
     "make_config",
-    "parse_gates",
+    "parse_compaction_retention",
+    "parse_feature_gates",
     "parse_urls",
 ]

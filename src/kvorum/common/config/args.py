@@ -10,11 +10,11 @@ from __future__ import annotations
 from typing import Any, Final
 
 from kvorum.common.config.faults import FlagError
-from kvorum.common.config.server import flags
-from kvorum.common.config.spec import Setting
+from kvorum.common.config.server import get_settings_by_flag
+from kvorum.common.config.spec import SettingSpec
 from kvorum.common.numbers import parse_bool
 
-IGNORED: Final = frozenset(
+IGNORED_FLAGS: Final = frozenset(
     {
         "cluster-active-size",
         "cluster-remove-delay",
@@ -36,7 +36,7 @@ IGNORED: Final = frozenset(
 """Flags of old releases, which are accepted and ignored, as in etcd. Their values can only follow
 after ``=``."""
 
-_FORMER_GATES: Final = {
+_GATES_BY_LEGACY_FLAG: Final = {
     "experimental-compact-hash-check-enabled": "CompactHashCheck",
     "experimental-initial-corrupt-check": "InitialCorruptCheck",
     "experimental-enable-lease-checkpoint": "LeaseCheckpoint",
@@ -47,25 +47,29 @@ _FORMER_GATES: Final = {
 """Flags of older releases that have become feature gates, with the names of the gates."""
 
 
-class CommandLine:
+class ParsedCommandLine:
     """A parsed command line. ``values`` maps the names of flags, including config-file, to their
-    values; ``rest`` contains the arguments after the flags."""
+    values; ``remaining_args`` contains the arguments after the flags."""
 
     def __init__(self, args: list[str]) -> None:
         """``args`` does not include the program's name. Raises FlagError for the first invalid
         flag."""
         self.values: dict[str, Any] = {}
-        self.rest = list(args)
+        self.remaining_args = list(args)
         self.wants_help = self.wants_version = False
-        while self._step():
+        while self._parse_next_flag():
             pass
 
-    def _step(self) -> bool:
+    def _parse_next_flag(self) -> bool:
         """Read one flag. Return False if there are no more."""
         # As in Go, a single dash is an argument, not a flag.
-        if not self.rest or len(self.rest[0]) < 2 or self.rest[0][0] != "-":
+        if (
+            not self.remaining_args
+            or len(self.remaining_args[0]) < 2
+            or self.remaining_args[0][0] != "-"
+        ):
             return False
-        arg = self.rest.pop(0)
+        arg = self.remaining_args.pop(0)
         if arg == "--":
             return False
         name, equals, value = arg.removeprefix("-").removeprefix("-").partition("=")
@@ -75,38 +79,38 @@ class CommandLine:
         if name in ("h", "help"):
             self.wants_help = True
             return False
-        self._set(name, value if equals else None)
+        self._set_flag(name, value if equals else None)
         return True
 
-    def _set(self, name: str, value: str | None) -> None:
-        if name in IGNORED:
+    def _set_flag(self, name: str, value: str | None) -> None:
+        if name in IGNORED_FLAGS:
             return
         if name == "version":
             self.wants_version = parse_flag_bool(name, value)
         elif name == "config-file":
-            self.values[name] = self._argument(name, value)
+            self.values[name] = self._consume_flag_value(name, value)
         else:
-            setting = flags().get(name)
+            setting = get_settings_by_flag().get(name)
             if setting is None:
-                raise FlagError(unknown_flag(name))
-            self.values[name] = self._parse(setting, value)
+                raise FlagError(format_unknown_flag_error(name))
+            self.values[name] = self._parse_flag_value(setting, value)
 
-    def _parse(self, setting: Setting, value: str | None) -> Any:
+    def _parse_flag_value(self, setting: SettingSpec, value: str | None) -> Any:
         if setting.kind.is_bool:
             return parse_flag_bool(setting.name, value)
-        text = self._argument(setting.name, value)
+        text = self._consume_flag_value(setting.name, value)
         try:
             return setting.kind.parse(text)
         except ValueError as error:
             raise FlagError(f'invalid value "{text}" for flag -{setting.name}: {error}') from None
 
-    def _argument(self, name: str, value: str | None) -> str:
+    def _consume_flag_value(self, name: str, value: str | None) -> str:
         """Return the value of a flag: the text after ``=``, or else the next argument."""
         if value is not None:
             return value
-        if not self.rest:
+        if not self.remaining_args:
             raise FlagError(f"flag needs an argument: -{name}")
-        return self.rest.pop(0)
+        return self.remaining_args.pop(0)
 
 
 def parse_flag_bool(name: str, value: str | None) -> bool:
@@ -117,18 +121,20 @@ def parse_flag_bool(name: str, value: str | None) -> bool:
         raise FlagError(f'invalid boolean value "{value}" for -{name}: {error}') from None
 
 
-def unknown_flag(name: str) -> str:
+def format_unknown_flag_error(name: str) -> str:
     """Return the error for an unknown flag: etcd's text, followed by the flag that was probably
     meant."""
     text = f"flag provided but not defined: -{name}"
-    gate = _FORMER_GATES.get(name)
+    gate = _GATES_BY_LEGACY_FLAG.get(name)
     if gate:
         return f"{text}\nThis flag is now a feature gate. Use --feature-gates={gate}=true"
-    settled = name.removeprefix("experimental-")
-    if settled != name and settled in flags():
-        return f"{text}\nThis flag is no longer experimental. Use --{settled}"
+    stable_name = name.removeprefix("experimental-")
+    if stable_name != name and stable_name in get_settings_by_flag():
+        return f"{text}\nThis flag is no longer experimental. Use --{stable_name}"
     # Imported here because this takes 3 ms, and only errors need it.
     from difflib import get_close_matches
 
-    near = get_close_matches(name, [*flags(), "config-file", "version"], n=1, cutoff=0.6)
-    return f"{text}\nDid you mean --{near[0]}?" if near else text
+    matches = get_close_matches(
+        name, [*get_settings_by_flag(), "config-file", "version"], n=1, cutoff=0.6
+    )
+    return f"{text}\nDid you mean --{matches[0]}?" if matches else text

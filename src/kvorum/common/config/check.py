@@ -7,54 +7,54 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from kvorum.common import durations
-from kvorum.common.config.check_tls import check_tls, tls_warnings
+from kvorum.common.config.check_tls import check_tls_settings, iter_tls_warnings
 from kvorum.common.config.faults import ConfigError
 from kvorum.common.config.server import ServerConfig
-from kvorum.common.log import check_outputs
-from kvorum.common.logsink import Rotation
+from kvorum.common.log import validate_log_outputs
+from kvorum.common.logsink import LogRotationConfig
 from kvorum.common.net import urls
 from kvorum.common.net.urls import URL
 
 MAX_ELECTION_MS: Final = 50000
 """The longest election timeout in milliseconds, as in etcd."""
-LARGE_REQUEST: Final = 10 << 20
+RECOMMENDED_MAX_REQUEST_BYTES: Final = 10 << 20
 """A higher limit for the size of requests, in bytes, causes a warning, as in etcd."""
 
-Caution = tuple[str, dict[str, Any]]
+ConfigWarning = tuple[str, dict[str, Any]]
 """A warning for the log: its text and its fields."""
 
 
-def check(config: ServerConfig) -> list[Caution]:
+def validate_config(config: ServerConfig) -> list[ConfigWarning]:
     """Check all settings, and return warnings. Raises ConfigError if a member cannot run with
     them."""
-    for rule in _RULES:
+    for check in _CHECKS:
         try:
-            rule(config)
+            check(config)
         except ValueError as error:
             raise ConfigError(str(error)) from None
-    return list(_warnings(config))
+    return list(_iter_config_warnings(config))
 
 
-def _logging(config: ServerConfig) -> None:
+def _check_logging(config: ServerConfig) -> None:
     if config.logger != "zap":
         raise ConfigError(f'unknown logger option "{config.logger}" (zap is the only one)')
-    check_outputs(list(config.log_outputs), rotated=config.enable_log_rotation)
+    validate_log_outputs(list(config.log_outputs), rotated=config.enable_log_rotation)
     if config.enable_log_rotation:
-        Rotation.parse(config.log_rotation_config_json)
+        LogRotationConfig.parse(config.log_rotation_config_json)
     if config.log_format not in ("json", "console"):
         raise ConfigError(
             f"unknown log format: {config.log_format}, supported values json, console"
         )
 
 
-def _listen_urls(config: ServerConfig) -> None:
-    for listened in (
+def _check_listen_urls(config: ServerConfig) -> None:
+    for listen_urls in (
         config.listen_peer_urls,
         config.listen_client_urls,
         config.listen_client_http_urls,
         config.listen_metrics_urls,
     ):
-        for url in listened:
+        for url in listen_urls:
             if not url.is_unix and url.host != "localhost" and not urls.is_ip(url.host):
                 raise ConfigError(f"expected IP in URL for binding ({url})")
     if not config.listen_client_urls or not config.listen_peer_urls:
@@ -67,24 +67,24 @@ def _listen_urls(config: ServerConfig) -> None:
         )
 
 
-def _advertised_urls(config: ServerConfig) -> None:
-    form = 'must be "host:port"'
-    _require_hosts("initial-advertise-peer-urls", config.initial_advertise_peer_urls, form)
-    form = 'must be in the format "host:port", "unix:/path/to/socket" or "unixs:/path/to/socket"'
-    _require_hosts("advertise-client-urls", config.advertise_client_urls, form)
+def _check_advertised_urls(config: ServerConfig) -> None:
+    hint = 'must be "host:port"'
+    _require_url_hosts("initial-advertise-peer-urls", config.initial_advertise_peer_urls, hint)
+    hint = 'must be in the format "host:port", "unix:/path/to/socket" or "unixs:/path/to/socket"'
+    _require_url_hosts("advertise-client-urls", config.advertise_client_urls, hint)
 
 
-def _require_hosts(name: str, advertised: tuple[URL, ...], form: str) -> None:
+def _require_url_hosts(name: str, advertised: tuple[URL, ...], hint: str) -> None:
     for url in advertised:
         if not url.is_unix and not url.host:
             raise ConfigError(
-                f'--{name} "{urls.join(advertised)}" {form} (unexpected empty host ({url}))'
+                f'--{name} "{urls.join_urls(advertised)}" {hint} (unexpected empty host ({url}))'
             )
 
 
-def _bootstrap(config: ServerConfig) -> None:
-    ways = (config.initial_cluster, config.discovery_srv, config.discovery_endpoints)
-    if sum(map(bool, ways)) > 1:
+def _check_bootstrap_flags(config: ServerConfig) -> None:
+    methods = (config.initial_cluster, config.discovery_srv, config.discovery_endpoints)
+    if sum(map(bool, methods)) > 1:
         raise ConfigError(
             "multiple discovery or bootstrap flags are set. "
             'Choose one of "initial-cluster", "discovery-endpoints" or "discovery-srv"'
@@ -99,7 +99,7 @@ def _bootstrap(config: ServerConfig) -> None:
         )
 
 
-def _timing(config: ServerConfig) -> None:
+def _check_raft_timing(config: ServerConfig) -> None:
     tick, election = config.heartbeat_interval, config.election_timeout
     if tick == 0:
         raise ConfigError("--heartbeat-interval must be >0 (set to 0ms)")
@@ -117,25 +117,25 @@ def _timing(config: ServerConfig) -> None:
         )
 
 
-def _advertise_given(config: ServerConfig) -> None:
+def _require_advertise_client_urls(config: ServerConfig) -> None:
     if not config.advertise_client_urls:
         raise ConfigError(
             "--advertise-client-urls is required when --listen-client-urls is set explicitly"
         )
 
 
-def _compaction(config: ServerConfig) -> None:
+def _check_compaction(config: ServerConfig) -> None:
     mode = config.auto_compaction_mode
     if mode == "":
         raise ConfigError("undefined auto-compaction-mode")
     if mode not in ("periodic", "revision"):
         raise ConfigError(f'unknown auto-compaction-mode "{mode}"')
-    compaction_retention(config)
+    parse_compaction_retention(config)
     if config.compact_hash_check_time <= 0:
         raise ConfigError("--compact-hash-check-time must be >0")
 
 
-def compaction_retention(config: ServerConfig) -> float:
+def parse_compaction_retention(config: ServerConfig) -> float:
     """Return how much history to keep: seconds in periodic mode, revisions in revision mode, or 0
     if automatic compaction is disabled.
 
@@ -151,7 +151,7 @@ def compaction_retention(config: ServerConfig) -> float:
             f'error parsing CompactionRetention: "{text}" is not a number of revisions'
         )
     try:
-        seconds = durations.parse(text) / durations.SECOND
+        seconds = durations.parse_duration(text) / durations.SECOND
     except ValueError as error:
         raise ConfigError(f"error parsing CompactionRetention: {error}") from None
     if seconds < 0:
@@ -159,7 +159,7 @@ def compaction_retention(config: ServerConfig) -> float:
     return seconds
 
 
-def _backups(config: ServerConfig) -> None:
+def _check_backup_settings(config: ServerConfig) -> None:
     # The member that takes the backups checks the rest, because this requires more libraries.
     if config.backup_full <= 0:
         raise ConfigError("--backup-full must be >0")
@@ -179,7 +179,7 @@ def check_memory_budget(config: ServerConfig) -> None:
         )
 
 
-def _tracing(config: ServerConfig) -> None:
+def _check_tracing(config: ServerConfig) -> None:
     rate = config.distributed_tracing_sampling_rate
     if config.enable_distributed_tracing and not 0 <= rate <= 1_000_000:
         # "configurition" is etcd's spelling.
@@ -189,23 +189,23 @@ def _tracing(config: ServerConfig) -> None:
         )
 
 
-def _gates(config: ServerConfig) -> None:
+def _check_feature_gates(config: ServerConfig) -> None:
     gates = config.feature_gates
-    if gates.enabled("LeaseCheckpointPersist") and not gates.enabled("LeaseCheckpoint"):
+    if gates.is_enabled("LeaseCheckpointPersist") and not gates.is_enabled("LeaseCheckpoint"):
         raise ConfigError(
             "enabling feature gate LeaseCheckpointPersist requires enabling feature gate "
             "LeaseCheckpoint"
         )
 
 
-def _auth(config: ServerConfig) -> None:
+def _check_auth_token_type(config: ServerConfig) -> None:
     # An empty value is accepted, as in etcd, because some templates write the flag without a value.
     kind = config.auth_token.partition(",")[0]
     if config.auth_token and kind not in ("simple", "jwt"):
         raise ConfigError(f'unknown token type "{kind}" in --auth-token (expected simple or jwt)')
 
 
-def _words(config: ServerConfig) -> None:
+def _check_metrics_and_name(config: ServerConfig) -> None:
     if config.metrics not in ("basic", "extensive"):
         raise ConfigError(f'unknown --metrics "{config.metrics}" (expected basic or extensive)')
     # --initial-cluster has the form name=url,name=url, so these characters would be ambiguous.
@@ -219,32 +219,32 @@ def _words(config: ServerConfig) -> None:
 
 
 # Mostly in etcd's order, because only the first error is reported.
-_RULES: Final[tuple[Callable[[ServerConfig], None], ...]] = (
-    _logging,
-    _listen_urls,
-    _advertised_urls,
-    _bootstrap,
-    _timing,
-    _advertise_given,
-    _compaction,
-    _backups,
+_CHECKS: Final[tuple[Callable[[ServerConfig], None], ...]] = (
+    _check_logging,
+    _check_listen_urls,
+    _check_advertised_urls,
+    _check_bootstrap_flags,
+    _check_raft_timing,
+    _require_advertise_client_urls,
+    _check_compaction,
+    _check_backup_settings,
     check_memory_budget,
-    _tracing,
-    _gates,
-    check_tls,
-    _auth,
-    _words,
+    _check_tracing,
+    _check_feature_gates,
+    check_tls_settings,
+    _check_auth_token_type,
+    _check_metrics_and_name,
 )
 
 
-def _warnings(config: ServerConfig) -> Iterator[Caution]:
+def _iter_config_warnings(config: ServerConfig) -> Iterator[ConfigWarning]:
     if not config.listen_client_http_urls:
         yield (
             "Running http and grpc server on single port. This is not recommended for production.",
             {},
         )
     gates = config.feature_gates
-    if gates.enabled("LeaseCheckpoint") and not gates.enabled("LeaseCheckpointPersist"):
+    if gates.is_enabled("LeaseCheckpoint") and not gates.is_enabled("LeaseCheckpointPersist"):
         yield (
             "Detected that checkpointing is enabled without persistence. "
             "Consider enabling feature gate LeaseCheckpointPersist",
@@ -256,11 +256,14 @@ def _warnings(config: ServerConfig) -> Iterator[Caution]:
             "etcd might run into issue when multiple members have the same default name",
             {"name": config.name},
         )
-    if config.max_request_bytes > LARGE_REQUEST:
+    if config.max_request_bytes > RECOMMENDED_MAX_REQUEST_BYTES:
         yield (
             "exceeded recommended request limit",
-            {"max_request_bytes": config.max_request_bytes, "recommended": LARGE_REQUEST},
+            {
+                "max_request_bytes": config.max_request_bytes,
+                "recommended": RECOMMENDED_MAX_REQUEST_BYTES,
+            },
         )
     if not config.auth_token:
         yield "--auth-token is empty; using simple tokens", {}
-    yield from tls_warnings(config)
+    yield from iter_tls_warnings(config)

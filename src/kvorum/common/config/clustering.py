@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from kvorum.common.config.kinds import STRING_SET, Choice, Words
-from kvorum.common.config.spec import section, setting
+from kvorum.common.config.kinds import STRING_SET, ChoiceType, MultiChoiceType
+from kvorum.common.config.spec import setting, settings_section
 from kvorum.common.net.urls import URL, parse_urls
 
 
-@section
+@settings_section
 class ClusteringSettings:
     """How members find each other, and how much history they keep."""
 
@@ -26,7 +26,7 @@ class ClusteringSettings:
     initial_cluster_state: str = setting(
         "new",
         "new to create a cluster, or existing to join one. Ignored if the member already has data.",
-        kind=Choice("new", "existing"),
+        kind=ChoiceType("new", "existing"),
         zero_is_default=True,
     )
     initial_cluster_token: str = setting(
@@ -95,7 +95,7 @@ class ClusteringSettings:
         "exit",
         "What to do if discovery fails. Only exit is supported: proxy is refused, because the "
         "v2 proxy no longer exists.",
-        kind=Choice("exit", "proxy"),
+        kind=ChoiceType("exit", "proxy"),
         in_file=False,
     )
     discovery_srv: str = setting("", "DNS domain whose SRV records list the initial members.")
@@ -123,7 +123,7 @@ class ClusteringSettings:
         "",
         "Stage of the removal of the v2 store. The value is checked, but always replaced by "
         "write-only.",
-        kind=Words("write-only", "write-only-skip-check", "write-only-drop-data", "gone"),
+        kind=MultiChoiceType("write-only", "write-only-skip-check", "write-only-drop-data", "gone"),
         deprecated="--v2-deprecation is deprecated and scheduled for removal in v3.8. The"
         " default value is enforced, ignoring user input.",
         effective="write-only",

@@ -9,14 +9,18 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvorum.common.config import ServerConfig
-from kvorum.common.config.tls import client_rules, peer_dialing_rules, peer_rules
-from kvorum.common.net.tls.files import fingerprint
+from kvorum.common.config.tls import (
+    build_client_tls_policy,
+    build_peer_dial_tls_policy,
+    build_peer_tls_policy,
+)
+from kvorum.common.net.tls.files import stat_fingerprint
 from kvorum.common.pb import insightpb as pb
 
 if TYPE_CHECKING:
     from cryptography import x509
 
-PATIENCE: Final = 0.3
+DISK_TIMEOUT_SECONDS: Final = 0.3
 """Seconds to wait for the disk. After that, the last known values are used."""
 
 
@@ -27,103 +31,114 @@ class DiskSpace(NamedTuple):
     size: int
 
 
-class DiskFacts:
+class DiskAndCertStatus:
     """The latest values. If the log is on a separate disk, ``space`` is for the fuller disk."""
 
     def __init__(self, config: ServerConfig) -> None:
         self.space: DiskSpace | None = None
         self.certificates: list[pb.Certificate] = []
         self._config = config
-        self._looking: asyncio.Future[None] | None = None
-        self._read: dict[tuple[str, str], tuple[tuple[int, ...], pb.Certificate | None]] = {}
+        self._refresh_future: asyncio.Future[None] | None = None
+        self._cert_cache: dict[tuple[str, str], tuple[tuple[int, ...], pb.Certificate | None]] = {}
 
     @property
-    def lacks_certificates(self) -> bool:
+    def has_unread_certificates(self) -> bool:
         """Whether the member uses certificate files that have not been read yet, or are invalid."""
-        return len(self.certificates) < len(list(_files(self._config)))
+        return len(self.certificates) < len(list(_iter_certificate_files(self._config)))
 
-    async def look(self) -> None:
+    async def refresh(self) -> None:
         """Update the values, if the disk responds in time."""
-        # `wait_for` would cancel the update. This way it continues, and the next request has its
+        # `mark_waiting_for_client` would cancel the update. This way it continues, and the next request has its
         # result.
-        await asyncio.wait((self.begin(),), timeout=PATIENCE)
+        await asyncio.wait((self.start_refresh(),), timeout=DISK_TIMEOUT_SECONDS)
 
-    def begin(self) -> asyncio.Future[None]:
+    def start_refresh(self) -> asyncio.Future[None]:
         """Start to update the values in a thread."""
         # If a disk hangs, the thread is blocked. Further requests must not block more threads.
-        if self._looking is None or self._looking.done():
-            self._looking = asyncio.ensure_future(asyncio.to_thread(self._look))
-        return self._looking
+        if self._refresh_future is None or self._refresh_future.done():
+            self._refresh_future = asyncio.ensure_future(asyncio.to_thread(self._refresh_blocking))
+        return self._refresh_future
 
-    def _look(self) -> None:
-        folders = filter(None, (self._config.data_dir, self._config.wal_dir))
-        found = [space for folder in folders if (space := _space(folder)) is not None]
+    def _refresh_blocking(self) -> None:
+        directories = filter(None, (self._config.data_dir, self._config.wal_dir))
+        spaces = [
+            space for directory in directories if (space := _get_disk_space(directory)) is not None
+        ]
         # `free` is the first field, by which these are compared.
-        self.space = min(found, default=None)
-        certificates = (self._certificate(use, file) for use, file in _files(self._config))
-        self.certificates = [one for one in certificates if one is not None]
+        self.space = min(spaces, default=None)
+        certificates = (
+            self._get_cached_certificate(purpose, path)
+            for purpose, path in _iter_certificate_files(self._config)
+        )
+        self.certificates = [cert for cert in certificates if cert is not None]
 
-    def _certificate(self, use: str, file: str) -> pb.Certificate | None:
+    def _get_cached_certificate(self, purpose: str, path: str) -> pb.Certificate | None:
         """Return a file's certificate. The file is read only if it has changed."""
-        present = fingerprint(file)
-        before, certificate = self._read.get((use, file), ((), None))
-        if present != before:
-            certificate = _read_certificate(use, file)
+        current = stat_fingerprint(path)
+        cached, certificate = self._cert_cache.get((purpose, path), ((), None))
+        if current != cached:
+            certificate = _read_certificate(purpose, path)
             if certificate is not None:
-                certificate.renews = _is_renewed(file, self._config.data_dir)
-            self._read[use, file] = present, certificate
+                certificate.renews = _is_auto_renewed_cert(path, self._config.data_dir)
+            self._cert_cache[purpose, path] = current, certificate
         return certificate
 
 
-def _is_renewed(file: str, data_dir: str) -> bool:
+def _is_auto_renewed_cert(path: str, data_dir: str) -> bool:
     """Whether this is the certificate that a member of ``kvorum up`` or ``embed.join`` issues for
-    itself. The paths are those of `kvorum.commands.up.home.Home`."""
-    tls = os.path.join(os.path.dirname(os.path.abspath(data_dir)), "tls")
-    is_own = os.path.abspath(file) == os.path.join(tls, "member.pem")
-    return is_own and os.path.exists(os.path.join(tls, "authority.key"))
+    itself. The paths are those of `kvorum.commands.up.home.MemberDir`."""
+    tls_dir = os.path.join(os.path.dirname(os.path.abspath(data_dir)), "tls")
+    is_member_cert = os.path.abspath(path) == os.path.join(tls_dir, "member.pem")
+    return is_member_cert and os.path.exists(os.path.join(tls_dir, "authority.key"))
 
 
-def _space(folder: str) -> DiskSpace | None:
+def _get_disk_space(directory: str) -> DiskSpace | None:
     try:
-        found = os.statvfs(folder)
+        stats = os.statvfs(directory)
     except OSError:
         return None
-    return DiskSpace(found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize)
+    return DiskSpace(stats.f_bavail * stats.f_frsize, stats.f_blocks * stats.f_frsize)
 
 
-def _files(config: ServerConfig) -> Iterator[tuple[str, str]]:
+def _iter_certificate_files(config: ServerConfig) -> Iterator[tuple[str, str]]:
     """Yield the certificate files in use, each with its purpose."""
-    peers = peer_rules(config)
-    for use, rules in (("server", client_rules(config)), ("peer", peers)):
-        if rules is not None:
-            yield use, rules.cert_file
-            if rules.ca_file:
-                yield f"{use} CA", rules.ca_file
-    dialing = peer_dialing_rules(config)
-    if dialing is not None and peers is not None and dialing.cert_file != peers.cert_file:
-        yield "client", dialing.cert_file
+    peer_policy = build_peer_tls_policy(config)
+    for purpose, policy in (("server", build_client_tls_policy(config)), ("peer", peer_policy)):
+        if policy is not None:
+            yield purpose, policy.cert_file
+            if policy.ca_file:
+                yield f"{purpose} CA", policy.ca_file
+    dial_policy = build_peer_dial_tls_policy(config)
+    if (
+        dial_policy is not None
+        and peer_policy is not None
+        and dial_policy.cert_file != peer_policy.cert_file
+    ):
+        yield "client", dial_policy.cert_file
 
 
-def _read_certificate(use: str, file: str) -> pb.Certificate | None:
+def _read_certificate(purpose: str, path: str) -> pb.Certificate | None:
     """Return a file's certificate, or None if it is invalid. The member then keeps using the
     previous one, and logs a warning."""
     # Imported here, in a thread, because it would block the event loop for too long.
     from cryptography import x509
 
     try:
-        with open(file, "rb") as opened:
-            found = x509.load_pem_x509_certificates(opened.read())
+        with open(path, "rb") as file:
+            certificates = x509.load_pem_x509_certificates(file.read())
     except (OSError, ValueError):
         return None
     # A certificate is only valid as long as all certificates in its chain, so the first to expire
     # counts. A CA file can contain old certificates next to a new one, so the last to expire
     # counts.
-    choose = max if use.endswith(" CA") else min
-    ends, name = choose((one.not_valid_after_utc.timestamp(), _name(one)) for one in found)
-    return pb.Certificate(use=use, file=file, name=name, ends=round(ends * 1000))
+    choose = max if purpose.endswith(" CA") else min
+    expires_at, name = choose(
+        (cert.not_valid_after_utc.timestamp(), _get_subject_name(cert)) for cert in certificates
+    )
+    return pb.Certificate(use=purpose, file=path, name=name, ends=round(expires_at * 1000))
 
 
-def _name(certificate: x509.Certificate) -> str:
+def _get_subject_name(certificate: x509.Certificate) -> str:
     """Return the common name, or the whole subject if there is none."""
     from cryptography.x509.oid import NameOID
 

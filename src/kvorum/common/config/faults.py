@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from kvorum.common.masking import without_secrets
+from kvorum.common.masking import redact_text
 
 
 class _SettingsError(ValueError):
     def __init__(self, text: str) -> None:
-        super().__init__(without_secrets(text))  # it may quote a URL
+        super().__init__(redact_text(text))  # it may quote a URL
 
 
 class FlagError(_SettingsError):

@@ -10,21 +10,21 @@ from kvorum.common.numbers import parse_bool
 
 
 class FeatureGate(NamedTuple):
-    """A feature gate of etcd. ``stage`` is ALPHA or BETA; ``meaning`` is
+    """A feature gate of etcd. ``stage`` is ALPHA or BETA; ``description`` is
     its description in the help."""
 
     name: str
     stage: str
-    meaning: str
+    description: str
 
     @property
     def default(self) -> bool:
         """Whether the feature is enabled by default, as BETA features are. AllAlpha and AllBeta are
         not."""
-        return self.stage == "BETA" and self.name not in _SWITCHES
+        return self.stage == "BETA" and self.name not in _STAGE_SWITCHES
 
 
-GATES: Final[Mapping[str, FeatureGate]] = {
+FEATURE_GATES: Final[Mapping[str, FeatureGate]] = {
     gate.name: gate
     for gate in (
         FeatureGate("AllAlpha", "ALPHA", "all alpha features that are not set by name"),
@@ -42,49 +42,51 @@ GATES: Final[Mapping[str, FeatureGate]] = {
 }
 """All gates by name."""
 
-_SWITCHES: Final = {"AllAlpha": "ALPHA", "AllBeta": "BETA"}
+_STAGE_SWITCHES: Final = {"AllAlpha": "ALPHA", "AllBeta": "BETA"}
 """Each of these sets all gates of one stage that are not set by name."""
 
 
 @dataclass(frozen=True, slots=True)
 class FeatureGates:
-    """The state of all feature gates. ``chosen`` contains those that were set by name.
+    """The state of all feature gates. ``overrides`` contains those that were set by name.
 
     Example: ``AllAlpha=true,LeaseCheckpoint=false`` enables all ALPHA gates except LeaseCheckpoint.
     """
 
-    chosen: Mapping[str, bool]
+    overrides: Mapping[str, bool]
 
-    def enabled(self, name: str) -> bool:
+    def is_enabled(self, name: str) -> bool:
         """Whether a feature is enabled. Raises KeyError for a gate that does not exist."""
-        if name in self.chosen:
-            return self.chosen[name]
-        gate = GATES[name]
-        switch = next((s for s, stage in _SWITCHES.items() if stage == gate.stage), "")
-        if name not in _SWITCHES and switch in self.chosen:
-            return self.chosen[switch]
+        if name in self.overrides:
+            return self.overrides[name]
+        gate = FEATURE_GATES[name]
+        switch = next((s for s, stage in _STAGE_SWITCHES.items() if stage == gate.stage), "")
+        if name not in _STAGE_SWITCHES and switch in self.overrides:
+            return self.overrides[switch]
         return gate.default
 
     def __str__(self) -> str:
-        return ",".join(f"{name}={str(on).lower()}" for name, on in sorted(self.chosen.items()))
+        return ",".join(f"{name}={str(on).lower()}" for name, on in sorted(self.overrides.items()))
 
 
-NO_GATES: Final = FeatureGates({})
+DEFAULT_GATES: Final = FeatureGates({})
 """All gates in their default state."""
 
 
-def parse_gates(text: str) -> FeatureGates:
-    """Parse ``Name=bool,...``. Raises ValueError for an unknown name or a value that is not a
+def parse_feature_gates(text: str) -> FeatureGates:
+    """Parse ``KeyTreeEntry=bool,...``. Raises ValueError for an unknown name or a value that is not a
     boolean."""
-    chosen = {}
+    overrides = {}
     for entry in filter(None, text.split(",")):
         name, equals, value = (part.strip() for part in entry.partition("="))
         if not equals:
             raise ValueError(f"missing bool value for {name}")
-        if name not in GATES:
-            raise ValueError(f"unrecognized feature gate: {name} (one of {', '.join(GATES)})")
+        if name not in FEATURE_GATES:
+            raise ValueError(
+                f"unrecognized feature gate: {name} (one of {', '.join(FEATURE_GATES)})"
+            )
         try:
-            chosen[name] = parse_bool(value)
+            overrides[name] = parse_bool(value)
         except ValueError as error:
             raise ValueError(f"invalid value of {name}={value}: {error}") from None
-    return FeatureGates(chosen)
+    return FeatureGates(overrides)

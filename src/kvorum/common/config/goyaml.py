@@ -11,19 +11,19 @@ from typing import Any, Final
 
 import yaml
 
-from kvorum.common.config.kinds import Scalar
+from kvorum.common.config.kinds import YamlScalar
 from kvorum.common.numbers import parse_int
 
-_INT: Final = "tag:yaml.org,2002:int"
-_BOOL: Final = "tag:yaml.org,2002:bool"
-_OTHERS: Final = {f"tag:yaml.org,2002:{kind}" for kind in ("bool", "null", "merge")}
+_INT_TAG: Final = "tag:yaml.org,2002:int"
+_BOOL_TAG: Final = "tag:yaml.org,2002:bool"
+_COMPATIBLE_TAGS: Final = {f"tag:yaml.org,2002:{kind}" for kind in ("bool", "null", "merge")}
 """Types of unquoted values that PyYAML recognizes in the same way as Go."""
-_FLOAT: Final = re.compile(r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?")
-_TRUE: Final = ("y", "yes", "true", "on")
+_FLOAT_PATTERN: Final = re.compile(r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?")
+_TRUE_VALUES: Final = ("y", "yes", "true", "on")
 
 
-class Loader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: ignore[misc]
-    """A YAML loader that returns numbers and booleans as `Scalar`, and all other unquoted values as
+class GoYamlLoader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: ignore[misc]
+    """A YAML loader that returns numbers and booleans as `YamlScalar`, and all other unquoted values as
     None or strings.
 
     It uses libyaml, from which Go's parser was ported, so both accept the same files. If PyYAML was
@@ -31,38 +31,38 @@ class Loader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: ignore[mis
     """
 
     yaml_implicit_resolvers = {  # noqa: RUF012 - the name is PyYAML's
-        first: [(tag, pattern) for tag, pattern in known if tag in _OTHERS]
-        for first, known in yaml.SafeLoader.yaml_implicit_resolvers.items()
+        first_char: [(tag, pattern) for tag, pattern in resolvers if tag in _COMPATIBLE_TAGS]
+        for first_char, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
     }
 
 
-def _number(_: Loader, node: yaml.ScalarNode) -> Scalar | str:
+def _construct_yaml_number(_: GoYamlLoader, node: yaml.ScalarNode) -> YamlScalar | str:
     """Return the value of a scalar that starts like a number: an int or a float, or its text if it
     is neither."""
     text: str = node.value
-    plain = text.replace("_", "")
+    digits = text.replace("_", "")
     try:
-        return Scalar(parse_int(plain, -(1 << 63), (1 << 64) - 1), text)
+        return YamlScalar(parse_int(digits, -(1 << 63), (1 << 64) - 1), text)
     except ValueError:
-        number = float(plain) if _FLOAT.fullmatch(plain) else math.inf
-        return Scalar(number, text) if math.isfinite(number) else text
+        number = float(digits) if _FLOAT_PATTERN.fullmatch(digits) else math.inf
+        return YamlScalar(number, text) if math.isfinite(number) else text
 
 
-def _bool(_: Loader, node: yaml.ScalarNode) -> Scalar:
-    return Scalar(node.value.lower() in _TRUE, node.value)
+def _construct_yaml_bool(_: GoYamlLoader, node: yaml.ScalarNode) -> YamlScalar:
+    return YamlScalar(node.value.lower() in _TRUE_VALUES, node.value)
 
 
-def first_document(data: bytes) -> Any:
+def load_first_yaml_document(data: bytes) -> Any:
     """Return the first document of a YAML file, or None if it is empty. As in etcd, later documents
     are ignored. Raises yaml.YAMLError, ValueError."""
-    loader = Loader(data)
+    loader = GoYamlLoader(data)
     try:
         return loader.get_data() if loader.check_data() else None
     finally:
         loader.dispose()
 
 
-def _untagged(loader: Loader, node: yaml.Node) -> Any:
+def _construct_ignoring_tag(loader: GoYamlLoader, node: yaml.Node) -> Any:
     """Ignore unknown tags of values, as in etcd. The value ``<<`` is a string."""
     if isinstance(node, yaml.MappingNode):
         return loader.construct_mapping(node, deep=True)
@@ -73,8 +73,8 @@ def _untagged(loader: Loader, node: yaml.Node) -> Any:
 
 # These patterns match any value that starts like a number or a boolean. The constructors check the
 # whole value.
-Loader.add_implicit_resolver(_INT, re.compile("."), list("+-.0123456789"))
-Loader.add_constructor(_INT, _number)
-Loader.add_implicit_resolver(_BOOL, re.compile("[yYnN]"), list("yYnN"))
-Loader.add_constructor(_BOOL, _bool)
-Loader.add_constructor(None, _untagged)
+GoYamlLoader.add_implicit_resolver(_INT_TAG, re.compile("."), list("+-.0123456789"))
+GoYamlLoader.add_constructor(_INT_TAG, _construct_yaml_number)
+GoYamlLoader.add_implicit_resolver(_BOOL_TAG, re.compile("[yYnN]"), list("yYnN"))
+GoYamlLoader.add_constructor(_BOOL_TAG, _construct_yaml_bool)
+GoYamlLoader.add_constructor(None, _construct_ignoring_tag)

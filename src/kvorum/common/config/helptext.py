@@ -5,9 +5,9 @@ from __future__ import annotations
 import textwrap
 from typing import Final
 
-from kvorum.common.config.gates import GATES
+from kvorum.common.config.gates import FEATURE_GATES
 from kvorum.common.config.server import all_settings
-from kvorum.common.config.spec import Setting
+from kvorum.common.config.spec import SettingSpec
 
 USAGE: Final = """\
 Usage:
@@ -37,12 +37,12 @@ Usage:
 Each flag can also be set as an environment variable: ETCD_SOME_FLAG sets --some-flag.
 """
 
-CAUTION: Final = """\
+UNSAFE_WARNING: Final = """\
 Be careful with unsafe features: they can lose data and break the consistency of the cluster.
 """
 
 
-def help_text() -> str:
+def format_help() -> str:
     lines = [USAGE]
     section = ""
     for setting in all_settings():
@@ -51,12 +51,12 @@ def help_text() -> str:
         if setting.section != section:
             section = setting.section
             lines.append(f"\n{section}:")
-        lines.extend(_describe(setting))
-    return "\n".join([*lines, "", CAUTION])
+        lines.extend(_format_setting_help(setting))
+    return "\n".join([*lines, "", UNSAFE_WARNING])
 
 
-def _describe(setting: Setting) -> list[str]:
-    default = setting.effective or setting.kind.show(setting.default)
+def _format_setting_help(setting: SettingSpec) -> list[str]:
+    default = setting.effective or setting.kind.to_text(setting.default)
     text = setting.text + (" Deprecated." if setting.deprecated else "")
     lines = [f"  --{setting.name} '{default}'"]
     # Do not split the names of flags at their hyphens, so that users can search for them.
@@ -64,7 +64,7 @@ def _describe(setting: Setting) -> list[str]:
         text, 96, initial_indent="    ", subsequent_indent="    ", break_on_hyphens=False
     )
     if setting.name == "feature-gates":
-        for gate in sorted(GATES.values()):
+        for gate in sorted(FEATURE_GATES.values()):
             lines.append(f"    {gate.name} ({gate.stage}, {str(gate.default).lower()} by default):")
-            lines.append(f"      {gate.meaning}")
+            lines.append(f"      {gate.description}")
     return lines

@@ -7,12 +7,12 @@ from kvorum.common.config.faults import ConfigError
 from kvorum.common.config.server import ServerConfig
 
 
-def configure_log(config: ServerConfig) -> None:
+def configure_logging(config: ServerConfig) -> None:
     """Configure the log according to the settings. Raises ConfigError if an output cannot be
     opened."""
     rotation = config.log_rotation_config_json if config.enable_log_rotation else None
     try:
-        log.configure(
+        log.configure_logging(
             level=config.log_level,
             format=config.log_format,
             outputs=config.log_outputs,

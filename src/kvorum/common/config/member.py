@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from kvorum.common.config.gates import NO_GATES, FeatureGates
+from kvorum.common.config.gates import DEFAULT_GATES, FeatureGates
 from kvorum.common.config.kinds import UINT, UINT32
-from kvorum.common.config.spec import section, setting
+from kvorum.common.config.spec import setting, settings_section
 from kvorum.common.net.urls import URL, parse_urls
 
 
-@section
+@settings_section
 class MemberSettings:
     """Settings that affect only one member."""
 
@@ -138,7 +138,7 @@ class MemberSettings:
         in_file=False,
     )
     feature_gates: FeatureGates = setting(
-        NO_GATES,
+        DEFAULT_GATES,
         "Alpha and beta features to enable or disable, as Name=true or Name=false, separated "
         "by commas.",
     )

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from kvorum.common.config.kinds import STRING_SET, UINT, Choice, Level
-from kvorum.common.config.spec import section, setting
+from kvorum.common.config.kinds import STRING_SET, UINT, ChoiceType, LogLevelType
+from kvorum.common.config.spec import setting, settings_section
 from kvorum.common.net.urls import URL
 
 
-@section
+@settings_section
 class MonitoringSettings:
     """Settings for metrics, profiling and the dashboard."""
 
@@ -23,11 +23,11 @@ class MonitoringSettings:
     ui: str = setting(
         "read",
         "Dashboard at /ui/: off, read, or write to also allow changing keys. Kvorum only.",
-        kind=Choice("off", "read", "write"),
+        kind=ChoiceType("off", "read", "write"),
     )
 
 
-@section
+@settings_section
 class BackupSettings:
     """Settings for backups, which etcd does not have."""
 
@@ -52,7 +52,7 @@ class BackupSettings:
     )
 
 
-@section
+@settings_section
 class LoggingSettings:
     """Settings for the log."""
 
@@ -70,7 +70,7 @@ class LoggingSettings:
         "info",
         "Minimum level of log lines: debug, info, warn, error, panic or fatal. debug also "
         "enables the pprof and trace pages.",
-        kind=Level("debug", "info", "warn", "error", "dpanic", "panic", "fatal"),
+        kind=LogLevelType("debug", "info", "warn", "error", "dpanic", "panic", "fatal"),
     )
     log_format: str = setting("json", "Format of the log: json or console.")
     enable_log_rotation: bool = setting(
@@ -88,7 +88,7 @@ class LoggingSettings:
     )
 
 
-@section
+@settings_section
 class TracingSettings:
     """Settings for OpenTelemetry traces."""
 
@@ -109,7 +109,7 @@ class TracingSettings:
     )
 
 
-@section
+@settings_section
 class FeatureSettings:
     """Settings for checks, batches and warnings."""
 
@@ -163,7 +163,7 @@ class FeatureSettings:
     )
 
 
-@section
+@settings_section
 class UnsafeSettings:
     """Settings that can cause the loss of data."""
 

@@ -14,37 +14,47 @@ from typing import Any, Final
 from kvorum.common.config.server import ServerConfig, all_settings
 from kvorum.common.net.urls import URL
 
-_PATH_ENDINGS: Final = ("_dir", "_file")
-_OTHER_PATHS: Final = ("discovery_cert", "discovery_key", "discovery_cacert", "backup_signing_key")
-_STREAMS: Final = ("default", "stderr", "stdout", "systemd/journal")
+_PATH_SUFFIXES: Final = ("_dir", "_file")
+_OTHER_PATH_SETTINGS: Final = (
+    "discovery_cert",
+    "discovery_key",
+    "discovery_cacert",
+    "backup_signing_key",
+)
+_NON_FILE_OUTPUTS: Final = ("default", "stderr", "stdout", "systemd/journal")
 """The log outputs that are not files."""
-_TOKEN_KEY: Final = re.compile(r"(,(?:pub|priv)-key=)([^,]+)")
-_SOCKETS: Final = ("listen_client_urls", "listen_client_http_urls", "listen_metrics_urls")
+_JWT_KEY_OPTION: Final = re.compile(r"(,(?:pub|priv)-key=)([^,]+)")
+_SOCKET_URL_SETTINGS: Final = (
+    "listen_client_urls",
+    "listen_client_http_urls",
+    "listen_metrics_urls",
+)
 """Advertised URLs and peer URLs stay as they are, because other members compare them."""
 
 
 def with_absolute_paths(config: ServerConfig) -> ServerConfig:
     """Return the settings with all paths resolved against the current working directory."""
-    changed: dict[str, Any] = {
-        name: absolute(getattr(config, name))
+    changes: dict[str, Any] = {
+        name: make_path_absolute(getattr(config, name))
         for name in (setting.attribute for setting in all_settings())
-        if name.endswith(_PATH_ENDINGS) or name in _OTHER_PATHS
+        if name.endswith(_PATH_SUFFIXES) or name in _OTHER_PATH_SETTINGS
     }
-    changed["log_outputs"] = tuple(
-        output if output in _STREAMS else absolute(output) for output in config.log_outputs
+    changes["log_outputs"] = tuple(
+        output if output in _NON_FILE_OUTPUTS else make_path_absolute(output)
+        for output in config.log_outputs
     )
-    changed["auth_token"] = _TOKEN_KEY.sub(
-        lambda option: option[1] + absolute(option[2]), config.auth_token
+    changes["auth_token"] = _JWT_KEY_OPTION.sub(
+        lambda option: option[1] + make_path_absolute(option[2]), config.auth_token
     )
-    for name in _SOCKETS:
-        changed[name] = tuple(
-            URL(url.scheme, "", absolute(url.socket_path)) if url.is_unix else url
+    for name in _SOCKET_URL_SETTINGS:
+        changes[name] = tuple(
+            URL(url.scheme, "", make_path_absolute(url.socket_path)) if url.is_unix else url
             for url in getattr(config, name)
         )
-    return replace(config, **changed)
+    return replace(config, **changes)
 
 
-def absolute(path: str) -> str:
+def make_path_absolute(path: str) -> str:
     """Return an absolute path. Unlike `os.path.abspath`, this keeps "..", whose meaning depends on
     symbolic links."""
     return os.path.join(os.getcwd(), path) if path and not os.path.isabs(path) else path

@@ -6,13 +6,13 @@ import os
 from typing import Any, Final
 
 from kvorum.common import buildinfo
-from kvorum.common.config.check import compaction_retention
-from kvorum.common.config.kinds import show_seconds
+from kvorum.common.config.check import parse_compaction_retention
+from kvorum.common.config.kinds import format_go_duration
 from kvorum.common.config.server import ServerConfig
-from kvorum.common.net.urls import render_members
+from kvorum.common.net.urls import format_initial_cluster
 from kvorum.version import ETCD_VERSION, VERSION
 
-_SETTINGS: Final = """\
+_REPORTED_SETTINGS: Final = """\
 name data-dir wal-dir force-new-cluster initial-election-tick-advance snapshot-count max-wals
 max-snapshots snapshot-catchup-entries initial-advertise-peer-urls listen-peer-urls
 advertise-client-urls listen-client-urls listen-metrics-urls cors host-whitelist
@@ -21,75 +21,78 @@ max-concurrent-streams pre-vote auto-compaction-mode max-learners v2-deprecation
 discovery-dial-timeout discovery-request-timeout discovery-keepalive-time
 discovery-keepalive-timeout discovery-insecure-transport discovery-insecure-skip-tls-verify
 discovery-cert discovery-key discovery-cacert"""
-"""Settings that are reported under their own names. `_derived` reports the others."""
+"""Settings that are reported under their own names. `_get_derived_log_fields` reports the others."""
 
 
-def start_fields(config: ServerConfig, *, member_initialized: bool) -> dict[str, Any]:
+def build_startup_log_fields(config: ServerConfig, *, member_initialized: bool) -> dict[str, Any]:
     """Return the fields of etcd's log line ``starting an etcd server``. The Go version is replaced
     with Python's."""
     return {
-        **_program(),
+        **_get_build_and_cpu_fields(),
         "member-initialized": member_initialized,
-        **{name: _shown(getattr(config, name.replace("-", "_"))) for name in _SETTINGS.split()},
-        **_derived(config),
+        **{
+            name: _format_log_value(getattr(config, name.replace("-", "_")))
+            for name in _REPORTED_SETTINGS.split()
+        },
+        **_get_derived_log_fields(config),
     }
 
 
-def _shown(value: Any) -> Any:
+def _format_log_value(value: Any) -> Any:
     # All settings that are floats are durations.
     if isinstance(value, float):
-        return show_seconds(value)
+        return format_go_duration(value)
     return list(map(str, value)) if isinstance(value, tuple) else value
 
 
-def _program() -> dict[str, Any]:
+def _get_build_and_cpu_fields() -> dict[str, Any]:
     return {
         "etcd-version": ETCD_VERSION,
         "kvorum-version": VERSION,
         "git-sha": buildinfo.GIT_SHA,
-        "go-version": buildinfo.language_version(),
-        "go-os": buildinfo.os_name(),
-        "go-arch": buildinfo.arch(),
-        "max-cpu-set": _cpus_allowed(),
+        "go-version": buildinfo.get_python_version(),
+        "go-os": buildinfo.get_go_os(),
+        "go-arch": buildinfo.get_go_arch(),
+        "max-cpu-set": _count_usable_cpus(),
         "max-cpu-available": os.cpu_count(),
     }
 
 
-def _cpus_allowed() -> int | None:
+def _count_usable_cpus() -> int | None:
     """Return the number of CPUs that this process may use: all of them on systems without such a
     limit, such as macOS."""
-    allowed = getattr(os, "sched_getaffinity", None)
-    return len(allowed(0)) if allowed else os.cpu_count()
+    get_affinity = getattr(os, "sched_getaffinity", None)
+    return len(get_affinity(0)) if get_affinity else os.cpu_count()
 
 
-def _derived(config: ServerConfig) -> dict[str, Any]:
-    retention = compaction_retention(config)
+def _get_derived_log_fields(config: ServerConfig) -> dict[str, Any]:
+    retention = parse_compaction_retention(config)
     # etcd stores a number of revisions as a duration, too, so it prints the number as nanoseconds.
     is_periodic = config.auto_compaction_mode == "periodic"
-    kept = show_seconds(retention if is_periodic else retention / 1_000_000_000)
+    retention_text = format_go_duration(retention if is_periodic else retention / 1_000_000_000)
     return {
         "wal-dir-dedicated": config.wal_dir,
         "member-dir": config.member_dir,
-        "heartbeat-interval": show_seconds(config.tick),
-        "election-timeout": show_seconds(config.election_ticks * config.tick),
+        "heartbeat-interval": format_go_duration(config.tick_seconds),
+        "election-timeout": format_go_duration(config.election_ticks * config.tick_seconds),
         "local-address": config.local_address or "",
-        "initial-cluster": _starting_members(config),
+        "initial-cluster": _format_initial_cluster(config),
         "feature-gates": str(config.feature_gates),
-        "initial-corrupt-check": config.feature_gates.enabled("InitialCorruptCheck"),
-        "corrupt-check-time-interval": show_seconds(config.corrupt_check_time),
-        "compact-check-time-interval": show_seconds(config.compact_hash_check_time),
-        "auto-compaction-retention": kept,
-        "auto-compaction-interval": kept,
-        "downgrade-check-interval": show_seconds(config.downgrade_check_time),
+        "initial-corrupt-check": config.feature_gates.is_enabled("InitialCorruptCheck"),
+        "corrupt-check-time-interval": format_go_duration(config.corrupt_check_time),
+        "compact-check-time-interval": format_go_duration(config.compact_hash_check_time),
+        "auto-compaction-retention": retention_text,
+        "auto-compaction-interval": retention_text,
+        "downgrade-check-interval": format_go_duration(config.downgrade_check_time),
         "discovery-endpoints": ",".join(config.discovery_endpoints),
         "discovery-user": config.discovery_user.partition(":")[0],
     }
 
 
-def _starting_members(config: ServerConfig) -> str:
+def _format_initial_cluster(config: ServerConfig) -> str:
     """Return the initial cluster, sorted. If it is invalid, return it unchanged: this is not an
     error, because a member that already has data does not use it."""
     try:
-        return render_members(config.initial_members)
+        return format_initial_cluster(config.initial_members)
     except ValueError:
         return config.initial_cluster

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import ClassVar
 
 from kvorum.common.config.kinds import HOSTS, ORIGINS, UINT
-from kvorum.common.config.spec import section, setting
+from kvorum.common.config.spec import setting, settings_section
 
 
-@section
+@settings_section
 class SecuritySettings:
     """Settings for certificates, CORS and host names."""
 
@@ -99,7 +99,7 @@ class SecuritySettings:
     tls_max_version: str = setting("", "Maximum TLS version: TLS1.2 or TLS1.3; empty for no limit.")
 
 
-@section
+@settings_section
 class AuthSettings:
     """Settings for tokens and passwords."""
 

@@ -17,19 +17,19 @@ from kvorum.common.config.operations import (
     UnsafeSettings,
 )
 from kvorum.common.config.security import AuthSettings, SecuritySettings
-from kvorum.common.config.spec import Setting, section, setting, settings_of
+from kvorum.common.config.spec import SettingSpec, list_section_settings, setting, settings_section
 from kvorum.common.net import urls
 from kvorum.common.net.urls import URL
 
-GRPC_OVERHEAD: Final = 512 * 1024
+GRPC_OVERHEAD_BYTES: Final = 512 * 1024
 """Bytes by which a gRPC message may exceed ``--max-request-bytes``, as in etcd."""
-DEFAULT_MEMORY_BUDGET: Final = 256 << 20
+DEFAULT_MEMORY_BUDGET_BYTES: Final = 256 << 20
 """With this many bytes, a member fits into a container of 512 MB."""
-REQUEST_BASE: Final = 5.0
+BASE_REQUEST_TIMEOUT_SECONDS: Final = 5.0
 """How long a request may take, in seconds, excluding elections."""
 
 
-@section
+@settings_section
 class ServerConfig(
     MemberSettings,
     ClusteringSettings,
@@ -45,7 +45,7 @@ class ServerConfig(
     """All settings of a member. They are named like the flags, with underscores.
 
     Durations are in seconds, except `heartbeat_interval` and `election_timeout`, which are in
-    milliseconds, like their flags. To create an instance, use `kvorum.common.config.load` (for a
+    milliseconds, like their flags. To create an instance, use `kvorum.common.config.load_config` (for a
     command line) or `make_config` (in a program). They replace values that stand for another
     default, such as a quota of 0.
     """
@@ -66,7 +66,7 @@ class ServerConfig(
         raise AttributeError(f"cannot change {name}: the settings of a member are immutable")
 
     @property
-    def tick(self) -> float:
+    def tick_seconds(self) -> float:
         """The time between two raft ticks in seconds."""
         return self.heartbeat_interval / 1000
 
@@ -78,12 +78,12 @@ class ServerConfig(
     @property
     def request_timeout(self) -> float:
         """The timeout for requests, in seconds. It allows time for two elections."""
-        return REQUEST_BASE + 2 * self.election_ticks * self.tick
+        return BASE_REQUEST_TIMEOUT_SECONDS + 2 * self.election_ticks * self.tick_seconds
 
     @property
     def max_message_bytes(self) -> int:
         """The maximum size of a request message, for all interfaces."""
-        return self.max_request_bytes + GRPC_OVERHEAD
+        return self.max_request_bytes + GRPC_OVERHEAD_BYTES
 
     @property
     def min_memory_budget(self) -> int:
@@ -93,7 +93,7 @@ class ServerConfig(
     @property
     def memory_budget(self) -> int:
         """The memory for requests and responses in progress, in bytes."""
-        return self.memory_budget_bytes or max(DEFAULT_MEMORY_BUDGET, self.min_memory_budget)
+        return self.memory_budget_bytes or max(DEFAULT_MEMORY_BUDGET_BYTES, self.min_memory_budget)
 
     @property
     def member_dir(self) -> str:
@@ -113,29 +113,29 @@ class ServerConfig(
         return self.initial_cluster_state == "new"
 
     @property
-    def other_urls(self) -> list[str]:
+    def other_peer_urls(self) -> list[str]:
         """The peer URLs of the other initial members."""
-        own = set(map(str, self.initial_advertise_peer_urls))
+        local_urls = set(map(str, self.initial_advertise_peer_urls))
         urls = (pair.partition("=")[2] for pair in self.initial_cluster.split(","))
-        return [url for url in urls if url and url not in own]
+        return [url for url in urls if url and url not in local_urls]
 
     @property
     def initial_members(self) -> dict[str, tuple[URL, ...]]:
         """The peer URLs of the initial members, by name."""
-        return urls.parse_members(self.initial_cluster)
+        return urls.parse_initial_cluster(self.initial_cluster)
 
     @property
     def local_address(self) -> str | None:
         """The local address for connections to other members. With the feature gate
         SetMemberLocalAddr, this is the first IP address that the member advertises. None lets the
         system choose."""
-        if not self.feature_gates.enabled("SetMemberLocalAddr"):
+        if not self.feature_gates.is_enabled("SetMemberLocalAddr"):
             return None
         hosts = (url.host for url in self.initial_advertise_peer_urls)
-        return next((host for host in hosts if urls.is_foreign_ip(host)), None)
+        return next((host for host in hosts if urls.is_external_ip(host)), None)
 
 
-ADVERTISED: Final = {
+LISTEN_TO_ADVERTISE: Final = {
     "listen_client_urls": "advertise_client_urls",
     "listen_peer_urls": "initial_advertise_peer_urls",
 }
@@ -146,21 +146,21 @@ SECTIONS: Final = ServerConfig.__bases__
 
 
 @cache
-def all_settings() -> tuple[Setting, ...]:
+def all_settings() -> tuple[SettingSpec, ...]:
     """Return all settings in the order of the help text. They do not include the flags
     --config-file and --version."""
-    settings = tuple(found for section in SECTIONS for found in settings_of(section))
-    names = {found.name for found in settings}
+    settings = tuple(spec for section in SECTIONS for spec in list_section_settings(section))
+    names = {spec.name for spec in settings}
     assert len(names) == len(settings), "two sections have the same setting"
     return settings
 
 
 @cache
-def flags() -> dict[str, Setting]:
+def get_settings_by_flag() -> dict[str, SettingSpec]:
     """Return the settings that have a flag, by name."""
-    return {found.name: found for found in all_settings() if found.is_flag}
+    return {spec.name: spec for spec in all_settings() if spec.is_flag}
 
 
-def cluster_of_one(name: str, peer_urls: tuple[URL, ...]) -> str:
+def format_single_member_cluster(name: str, peer_urls: tuple[URL, ...]) -> str:
     """Return --initial-cluster for a cluster with this one member: ``name=url`` for each URL."""
     return ",".join(f"{name or 'default'}={url}" for url in peer_urls)

@@ -13,38 +13,42 @@ from kvorum.common.config.kinds import (
     STRING,
     STRINGS,
     URLS,
-    SettingKind,
+    SettingType,
 )
 
 T = TypeVar("T")
 
-_CERTIFICATES: Final = (
+_TLS_KEYS: Final = (
     "cert-file key-file client-cert-auth client-cert-file client-key-file trusted-ca-file auto-tls"
 )
-_CLIENT: Final = "discovery-config.client"
-_GROUPS: Final = (
-    ("client-transport-security", "", _CERTIFICATES),
+_DISCOVERY_CLIENT: Final = "discovery-config.client"
+_YAML_GROUPS: Final = (
+    ("client-transport-security", "", _TLS_KEYS),
     ("client-transport-security", "client-", "skip-client-san-verification"),
     ("client-transport-security", "client-cert-", "allowed-cn allowed-hostname"),
-    ("peer-transport-security", "peer-", f"{_CERTIFICATES} skip-client-san-verification"),
+    ("peer-transport-security", "peer-", f"{_TLS_KEYS} skip-client-san-verification"),
     ("peer-transport-security", "peer-cert-", "allowed-cn allowed-hostname"),
     ("discovery-config", "discovery-", "token"),
-    (_CLIENT, "discovery-", "endpoints dial-timeout request-timeout keepalive-time"),
-    (_CLIENT, "discovery-", "keepalive-timeout max-request-bytes max-recv-bytes"),
-    (f"{_CLIENT}.secure", "discovery-", "insecure-transport insecure-skip-tls-verify"),
-    (f"{_CLIENT}.secure", "discovery-", "cert key cacert server-name"),
-    (f"{_CLIENT}.auth", "discovery-", "password"),
-    (f"{_CLIENT}.auth", "discovery-auth-", "token"),
+    (_DISCOVERY_CLIENT, "discovery-", "endpoints dial-timeout request-timeout keepalive-time"),
+    (_DISCOVERY_CLIENT, "discovery-", "keepalive-timeout max-request-bytes max-recv-bytes"),
+    (f"{_DISCOVERY_CLIENT}.secure", "discovery-", "insecure-transport insecure-skip-tls-verify"),
+    (f"{_DISCOVERY_CLIENT}.secure", "discovery-", "cert key cacert server-name"),
+    (f"{_DISCOVERY_CLIENT}.auth", "discovery-", "password"),
+    (f"{_DISCOVERY_CLIENT}.auth", "discovery-auth-", "token"),
     ("socket-options", "socket-", "reuse-port reuse-address"),
 )
 """The nested keys of etcd's configuration file. Each row has the path of a group, the prefix that
 turns its keys into the names of settings, and the keys. All other keys are names of settings."""
-_NESTED: Final = {
-    "discovery-user": f"{_CLIENT}.auth.username",
-    **{prefix + key: f"{group}.{key}" for group, prefix, keys in _GROUPS for key in keys.split()},
+_NESTED_YAML_PATHS: Final = {
+    "discovery-user": f"{_DISCOVERY_CLIENT}.auth.username",
+    **{
+        prefix + key: f"{group}.{key}"
+        for group, prefix, keys in _YAML_GROUPS
+        for key in keys.split()
+    },
 }
 
-_KINDS: Final[dict[str, SettingKind[Any]]] = {
+_TYPES_BY_ANNOTATION: Final[dict[str, SettingType[Any]]] = {
     "FeatureGates": GATES,
     "bool": BOOL,
     "float": DURATION,
@@ -57,20 +61,20 @@ _KINDS: Final[dict[str, SettingKind[Any]]] = {
 declare settings import ``annotations`` from ``__future__``."""
 
 
-class Setting(NamedTuple):
+class SettingSpec(NamedTuple):
     """A setting, as flags, environment variables, configuration files and the help text use it."""
 
     name: str
     """The name on the command line, without its dashes."""
     attribute: str
     """The name of the field in `ServerConfig`."""
-    kind: SettingKind[Any]
+    kind: SettingType[Any]
     default: Any
     section: str
     """Its heading in the help text."""
     text: str
     """Its description in the help text."""
-    yaml: str
+    yaml_path: str
     """The dotted path of its key in a configuration file; empty if it has none."""
     is_flag: bool
     deprecated: str
@@ -81,7 +85,7 @@ class Setting(NamedTuple):
     """The default to show in the help text, if it depends on other settings."""
 
 
-def environment_name(name: str) -> str:
+def flag_to_env_name(name: str) -> str:
     return "ETCD_" + name.upper().replace("-", "_")
 
 
@@ -89,7 +93,7 @@ def setting(
     default: T,
     text: str,
     *,
-    kind: SettingKind[T] | None = None,
+    kind: SettingType[T] | None = None,
     in_file: bool = True,
     flag: bool = True,
     deprecated: str = "",
@@ -98,7 +102,7 @@ def setting(
 ) -> T:
     """Declare a setting. ``kind`` is required if it does not follow from the field's type.
     ``in_file`` and ``flag`` are False if etcd has no key in the file, or no flag. The result is a
-    dataclass field, whose metadata contains the rest of a `Setting`."""
+    dataclass field, whose metadata contains the rest of a `SettingSpec`."""
     properties = {
         "kind": kind,
         "text": text,
@@ -112,7 +116,7 @@ def setting(
 
 
 @dataclass_transform(frozen_default=True)
-def section(settings: type[T]) -> type[T]:
+def settings_section(settings: type[T]) -> type[T]:
     """Turn a class into one whose fields are settings.
 
     This creates a dataclass without generated methods. Generating them for a hundred fields would
@@ -122,23 +126,23 @@ def section(settings: type[T]) -> type[T]:
     return dataclass(init=False, repr=False, eq=False)(settings)
 
 
-def settings_of(section: type) -> list[Setting]:
+def list_section_settings(section: type) -> list[SettingSpec]:
     """Return the settings that a section's class declares, in order."""
-    found = []
+    specs = []
     for declared in fields(section):
         name = declared.name.replace("_", "-")
         properties = dict(declared.metadata)
         in_file = properties.pop("in_file")
-        found.append(
-            Setting(
+        specs.append(
+            SettingSpec(
                 name=name,
                 attribute=declared.name,
-                kind=properties.pop("kind") or _KINDS[str(declared.type)],
+                kind=properties.pop("kind") or _TYPES_BY_ANNOTATION[str(declared.type)],
                 default=declared.default,
                 section=section.SECTION,  # type: ignore[attr-defined] # every section has it
-                yaml=_NESTED.get(name, name) if in_file else "",
+                yaml_path=_NESTED_YAML_PATHS.get(name, name) if in_file else "",
                 is_flag=properties.pop("flag"),
                 **properties,
             )
         )
-    return found
+    return specs

@@ -7,20 +7,20 @@ import resource
 from collections.abc import Callable
 from typing import Final
 
-BACKLOG: Final = 1024
+LISTEN_BACKLOG: Final = 1024
 """Maximum number of connections that may wait to be accepted on each socket."""
 
-MakeProtocol = Callable[[], asyncio.Protocol]
-HasRoom = Callable[[asyncio.BaseTransport], bool]
+ProtocolFactory = Callable[[], asyncio.Protocol]
+CapacityCheck = Callable[[asyncio.BaseTransport], bool]
 """Whether another connection can be accepted."""
-Accept = Callable[[MakeProtocol, HasRoom], MakeProtocol]
+ProtocolFactoryWrapper = Callable[[ProtocolFactory, CapacityCheck], ProtocolFactory]
 """Creates the protocols of a listener whose connections first have to complete a step, such as a
 TLS handshake. Afterwards, they continue with a protocol created by the argument."""
 
 
-def has_spare_files(transport: asyncio.BaseTransport, spare: int) -> bool:
-    """Whether a new connection leaves ``spare`` file descriptors, such as for new segments of the
+def has_enough_free_fds(transport: asyncio.BaseTransport, reserved: int) -> bool:
+    """Whether a new connection leaves ``reserved`` file descriptors, such as for new segments of the
     log. The system always assigns the lowest free one, so this limits all listeners together."""
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    number: int = transport.get_extra_info("socket").fileno()
-    return most == resource.RLIM_INFINITY or number < most - min(spare, most // 2)
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    fd: int = transport.get_extra_info("socket").fileno()
+    return limit == resource.RLIM_INFINITY or fd < limit - min(reserved, limit // 2)

@@ -7,19 +7,19 @@ import asyncio
 import select
 from typing import Final
 
-_HALF: Final[int] = getattr(select, "POLLRDHUP", 0)
+_POLLRDHUP: Final[int] = getattr(select, "POLLRDHUP", 0)
 """0 on other systems: only Linux reports that a client has closed its sending side before all data
 is read."""
 
 
-def has_left(transport: asyncio.BaseTransport, *, half: bool) -> bool:
-    """Whether the client has closed the connection. With ``half``, closing only its sending side
+def has_disconnected(transport: asyncio.BaseTransport, *, include_half_close: bool) -> bool:
+    """Whether the client has closed the connection. With ``include_half_close``, closing only its sending side
     also counts, although the client may still read."""
-    place = transport.get_extra_info("socket").fileno()
-    if place < 0:
+    fd = transport.get_extra_info("socket").fileno()
+    if fd < 0:
         # The socket is already closed.
         return True
-    looking = select.poll()
+    poller = select.poll()
     # Errors and full disconnects are always reported, even if no event is requested.
-    looking.register(place, _HALF if half else 0)
-    return bool(looking.poll(0))
+    poller.register(fd, _POLLRDHUP if include_half_close else 0)
+    return bool(poller.poll(0))

@@ -8,22 +8,26 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 if TYPE_CHECKING:
     from ipaddress import IPv4Address, IPv6Address
 
-EVERYWHERE: Final = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}
+WILDCARD_TO_LOOPBACK: Final = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}
 """Hosts that mean all addresses of a machine, with the address at which the machine itself can
 connect to them."""
 SCHEMES: Final = ("http", "https", "unix", "unixs")
-_URL: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*):(?://([^/?#]*))?([^?#]*)([?#].*)?", re.DOTALL)
-_HOST_PORT: Final = re.compile(
+_URL_PATTERN: Final = re.compile(
+    r"([A-Za-z][A-Za-z0-9+.-]*):(?://([^/?#]*))?([^?#]*)([?#].*)?", re.DOTALL
+)
+_HOST_PORT_PATTERN: Final = re.compile(
     r"(\[[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*(?:%25[^\[\]%]+)?\]|[^:\[\]%\\^`{|}\x00-\x20\x7f]*):([^:]*)"
 )
 """As in Go, a host may contain any letters, but no escapes. An IPv6 address may end with a zone,
 such as ``%25eth0``."""
 
-HEAD_START: Final = 0.3
+HAPPY_EYEBALLS_DELAY_SECONDS: Final = 0.3
 """Seconds before the next address of a host name is tried (RFC 8305). Otherwise, an address that
 drops all packets would use up the whole timeout."""
 
-NO_UNIX_SOCKETS: Final = "this system does not support Unix sockets: connect to host:port instead"
+NO_UNIX_SOCKETS_MESSAGE: Final = (
+    "this system does not support Unix sockets: connect to host:port instead"
+)
 """The reason why a ``unix://`` address cannot be used on Windows."""
 
 
@@ -58,9 +62,9 @@ class URL(NamedTuple):
         return 0 if self.is_unix else int(self.netloc.rpartition(":")[2] or 0)
 
     @property
-    def for_neighbours(self) -> URL:
+    def local_url(self) -> URL:
         """The URL at which programs on the same machine can connect to a listener with this URL."""
-        host = EVERYWHERE.get(self.host)
+        host = WILDCARD_TO_LOOPBACK.get(self.host)
         return self._replace(netloc=f"{host}:{self.port}") if host else self
 
     @property
@@ -92,7 +96,7 @@ def parse_url(text: str) -> URL:
     """Parse the URL of a listener or a member. Raises ValueError, with etcd's message if it has
     one."""
     text = text.strip()
-    match = _URL.fullmatch(text)
+    match = _URL_PATTERN.fullmatch(text)
     scheme = match.group(1).lower() if match else ""
     if match is None or scheme not in SCHEMES:
         raise ValueError(f"URL scheme must be http, https, unix, or unixs: {text}")
@@ -109,7 +113,7 @@ def _check_address(url: URL, text: str) -> None:
         if not url.socket_path:
             raise ValueError(f"a Unix socket URL must contain the socket's path: {text}")
         return
-    host_port = _HOST_PORT.fullmatch(url.netloc)
+    host_port = _HOST_PORT_PATTERN.fullmatch(url.netloc)
     if host_port is None:
         raise ValueError(f'URL address does not have the form "host:port": {text}')
     port = host_port.group(2)
@@ -126,11 +130,11 @@ def parse_urls(text: str) -> tuple[URL, ...]:
     return tuple(sorted(urls, key=str))
 
 
-def join(urls: tuple[URL, ...]) -> str:
+def join_urls(urls: tuple[URL, ...]) -> str:
     return ",".join(map(str, urls))
 
 
-def strings(urls: tuple[URL, ...]) -> list[str]:
+def urls_to_strings(urls: tuple[URL, ...]) -> list[str]:
     return [str(url) for url in urls]
 
 
@@ -151,31 +155,31 @@ def is_ip(host: str) -> bool:
     return parse_ip(host) is not None
 
 
-def is_foreign_ip(host: str) -> bool:
+def is_external_ip(host: str) -> bool:
     """Whether ``host`` is an IP address at which other machines may be able to reach this one."""
     address = parse_ip(host)
     return address is not None and not (address.is_loopback or address.is_unspecified)
 
 
-def parse_members(text: str) -> dict[str, tuple[URL, ...]]:
+def parse_initial_cluster(text: str) -> dict[str, tuple[URL, ...]]:
     """Parse ``name=url,name=url``, the form of ``--initial-cluster``, into sorted URLs by name. A
     name may occur several times if the member has several URLs.
 
     Raises ValueError for an entry without a URL or with an invalid one.
     """
-    found: dict[str, list[URL]] = {}
+    members: dict[str, list[URL]] = {}
     for entry in filter(None, text.split(",")):
         name, _, url = entry.partition("=")
-        found.setdefault(name, []).append(parse_url(url))
-    return {name: tuple(sorted(urls, key=str)) for name, urls in found.items()}
+        members.setdefault(name, []).append(parse_url(url))
+    return {name: tuple(sorted(urls, key=str)) for name, urls in members.items()}
 
 
-def render_members(members: dict[str, tuple[URL, ...]]) -> str:
-    """Return the sorted text that `parse_members` accepts."""
+def format_initial_cluster(members: dict[str, tuple[URL, ...]]) -> str:
+    """Return the sorted text that `parse_initial_cluster` accepts."""
     return ",".join(sorted(f"{name}={url}" for name, urls in members.items() for url in urls))
 
 
-def to_look_up(host: str) -> str | bytes:
+def encode_host_for_lookup(host: str) -> str | bytes:
     """Return a host in the form that `socket.getaddrinfo` processes fastest. For a string, it
     imports the codec for international domain names, which adds 2 ms to the start."""
     return host.encode() if host.isascii() else host

@@ -21,67 +21,67 @@ from google.protobuf.internal import api_implementation, well_known_types  # noq
 from google.protobuf.internal.enum_type_wrapper import EnumTypeWrapper
 from google.protobuf.message import Message
 
-_NATIVE: Final[Any] = getattr(api_implementation, "_c_module", None)
+_C_MODULE: Final[Any] = getattr(api_implementation, "_c_module", None)
 
 
 @cache
-def pool() -> Any:
+def get_descriptor_pool() -> Any:
     """Return the private pool with all messages, enums and services in ``proto/``."""
-    made_by = _NATIVE
-    if made_by is None:
-        from google.protobuf import descriptor_pool as made_by
-    private = made_by.DescriptorPool()
+    implementation = _C_MODULE
+    if implementation is None:
+        from google.protobuf import descriptor_pool as implementation
+    pool = implementation.DescriptorPool()
     with open(f"{__path__[0]}/descriptors.binpb", "rb") as file:
-        for content in _files(file.read()):
-            private.AddSerializedFile(content)
-    return private
+        for content in _iter_file_descriptors(file.read()):
+            pool.AddSerializedFile(content)
+    return pool
 
 
-def _files(descriptors: bytes) -> Iterator[bytes]:
+def _iter_file_descriptors(descriptors: bytes) -> Iterator[bytes]:
     """Iterate over the ``FileDescriptorProto`` messages in a ``FileDescriptorSet``, which contains
     nothing else."""
-    at = 0
-    while at < len(descriptors):
-        assert descriptors[at] == 0x0A, f"no file at {at}"
+    offset = 0
+    while offset < len(descriptors):
+        assert descriptors[offset] == 0x0A, f"no file at {offset}"
         size = shift = 0
         while True:
-            at += 1
-            size |= (descriptors[at] & 0x7F) << shift
+            offset += 1
+            size |= (descriptors[offset] & 0x7F) << shift
             shift += 7
-            if descriptors[at] < 0x80:
+            if descriptors[offset] < 0x80:
                 break
-        yield descriptors[at + 1 : at + 1 + size]
-        at += 1 + size
+        yield descriptors[offset + 1 : offset + 1 + size]
+        offset += 1 + size
 
 
-def load(file: str) -> dict[str, Any]:
+def load_proto_symbols(file: str) -> dict[str, Any]:
     """Return the names that a generated module for ``file`` would define: messages, enums, enum
     values."""
-    descriptor = pool().FindFileByName(f"{file}.proto")
+    descriptor = get_descriptor_pool().FindFileByName(f"{file}.proto")
     names: dict[str, Any] = {"DESCRIPTOR": descriptor}
     for name, message in descriptor.message_types_by_name.items():
-        names[name] = message_class(message)
+        names[name] = get_message_class(message)
     for name, enum in descriptor.enum_types_by_name.items():
         names[name] = EnumTypeWrapper(enum)
         names.update((value.name, value.number) for value in enum.values)
     return names
 
 
-_classes: dict[str, type[Message]] = {}  # by the full name of the message
+_message_classes: dict[str, type[Message]] = {}  # by the full name of the message
 
 
-def message_class(descriptor: Any) -> type[Message]:
-    if descriptor.full_name in _classes:
-        return _classes[descriptor.full_name]
-    if _NATIVE is None:
+def get_message_class(descriptor: Any) -> type[Message]:
+    if descriptor.full_name in _message_classes:
+        return _message_classes[descriptor.full_name]
+    if _C_MODULE is None:
         from google.protobuf import message_factory
 
-        made: type[Message] = message_factory.GetMessageClass(descriptor)
+        message_type: type[Message] = message_factory.GetMessageClass(descriptor)
     else:
-        content = {"DESCRIPTOR": descriptor, "__module__": None}
-        made = _NATIVE.MessageMeta(descriptor.name, (Message,), content)
-    _classes[descriptor.full_name] = made
+        namespace = {"DESCRIPTOR": descriptor, "__module__": None}
+        message_type = _C_MODULE.MessageMeta(descriptor.name, (Message,), namespace)
+    _message_classes[descriptor.full_name] = message_type
     for field in descriptor.fields:  # the C module looks up their classes, but does not create them
         if field.message_type is not None:
-            message_class(field.message_type)
-    return made
+            get_message_class(field.message_type)
+    return message_type

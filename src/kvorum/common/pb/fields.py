@@ -12,32 +12,34 @@ _VARINT: Final = 0
 _FIXED64: Final = 1
 _DELIMITED: Final = 2
 _FIXED32: Final = 5
-_LAST_SHIFT: Final = 63
+_MAX_VARINT_SHIFT: Final = 63
 
 
-class Layout:
+class MessageLayout:
     """The fields of a message type that contain other values, by their numbers: ``messages``, and
     the ``packed`` lists of numbers. ``is_flat`` means that the parser creates no more than one
     value for each field of the type."""
 
     def __init__(self) -> None:
-        self.messages: dict[int, Layout] = {}
+        self.messages: dict[int, MessageLayout] = {}
         self.packed: set[int] = set()
         self.is_flat = True
 
 
-_layouts: Final[dict[str, Layout]] = {}
+_layouts: Final[dict[str, MessageLayout]] = {}
 
 
-def layout_of(descriptor: Any) -> Layout:
+def get_message_layout(descriptor: Any) -> MessageLayout:
     """Return the layout for the ``DESCRIPTOR`` of a message type."""
-    known = _layouts.get(descriptor.full_name)
-    if known is not None:
-        return known
-    layout = _layouts[descriptor.full_name] = Layout()  # first, because types can be recursive
+    cached = _layouts.get(descriptor.full_name)
+    if cached is not None:
+        return cached
+    layout = _layouts[descriptor.full_name] = (
+        MessageLayout()
+    )  # first, because types can be recursive
     for field in descriptor.fields:
         if field.message_type is not None:
-            layout.messages[field.number] = layout_of(field.message_type)
+            layout.messages[field.number] = get_message_layout(field.message_type)
         elif not field.is_repeated:
             continue
         elif field.type not in (field.TYPE_STRING, field.TYPE_BYTES):
@@ -46,60 +48,60 @@ def layout_of(descriptor: Any) -> Layout:
     return layout
 
 
-def count_fields(layout: Layout, data: bytes, most: int) -> int:
+def count_fields(layout: MessageLayout, data: bytes, limit: int) -> int:
     """Return the number of fields in a message and in all messages inside it, or a number above
-    ``most`` if there are more. Each byte of a packed list counts as a field. Counting ends where
+    ``limit`` if there are more. Each byte of a packed list counts as a field. Counting ends where
     the message is malformed, as parsing does."""
-    count = at = 0
+    count = offset = 0
     end = len(data)
-    outer: list[tuple[Layout, int]] = []
-    while count <= most:
-        while at >= end:
-            if not outer:
+    stack: list[tuple[MessageLayout, int]] = []
+    while count <= limit:
+        while offset >= end:
+            if not stack:
                 return count
-            layout, end = outer.pop()
+            layout, end = stack.pop()
         count += 1
         # Most tags and sizes have one byte, and a call would take longer than all the rest.
-        tag = data[at]
+        tag = data[offset]
         if tag < 128:
-            at += 1
+            offset += 1
         else:
-            tag, at = _read_varint(data, at, end)
+            tag, offset = _read_varint(data, offset, end)
         wire_type = tag & 7
         if wire_type == _VARINT:
-            _, at = _read_varint(data, at, end)
+            _, offset = _read_varint(data, offset, end)
         elif wire_type == _DELIMITED:
-            if at < end and data[at] < 128:
-                size = data[at]
-                at += 1
+            if offset < end and data[offset] < 128:
+                size = data[offset]
+                offset += 1
             else:
-                size, at = _read_varint(data, at, end)
+                size, offset = _read_varint(data, offset, end)
             if not size:
                 continue
             number = tag >> 3 & 0xFFFFFFFF  # parsers ignore the higher bits
-            inner = layout.messages.get(number)
-            if inner is not None:
-                outer.append((layout, end))
-                layout, end = inner, min(end, at + size)
+            nested = layout.messages.get(number)
+            if nested is not None:
+                stack.append((layout, end))
+                layout, end = nested, min(end, offset + size)
                 continue
             if number in layout.packed:
-                count += min(size, end - at)
-            at += size
+                count += min(size, end - offset)
+            offset += size
         elif wire_type == _FIXED64:
-            at += 8
+            offset += 8
         elif wire_type == _FIXED32:
-            at += 4
+            offset += 4
     return count
 
 
-def _read_varint(data: bytes, at: int, end: int) -> tuple[int, int]:
-    """Return the number at ``at`` and the position after it."""
+def _read_varint(data: bytes, offset: int, end: int) -> tuple[int, int]:
+    """Return the number at ``offset`` and the position after it."""
     value = shift = 0
-    while at < end and shift <= _LAST_SHIFT:
-        byte = data[at]
-        at += 1
+    while offset < end and shift <= _MAX_VARINT_SHIFT:
+        byte = data[offset]
+        offset += 1
         value |= (byte & 127) << shift
         if byte < 128:
             break
         shift += 7
-    return value, at
+    return value, offset

@@ -5,52 +5,52 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.common.varints import LOW14, SHORT
+from kvorum.common.varints import SHORT_VARINTS, VARINT_PREFIXES
 
-_U64: Final = (1 << 64) - 1
+_UINT64_MASK: Final = (1 << 64) - 1
 
 # Two bytes of a varint, for 14 bits: either the last two bytes of a number, or two that are
 # followed by others.
-_LAST: Final = SHORT
-MORE14: Final = LOW14
+_FINAL_BYTES: Final = SHORT_VARINTS
+CONTINUATION_BYTES: Final = VARINT_PREFIXES
 
 
-def varint(n: int) -> bytes:
-    """Encode ``n``, 0 <= n < 2**64, as a varint. For a negative int64, use `varint64`."""
+def encode_varint(n: int) -> bytes:
+    """Encode ``n``, 0 <= n < 2**64, as a varint. For a negative int64, use `encode_int64_varint`."""
     if n < 16384:
-        return _LAST[n]
+        return _FINAL_BYTES[n]
     if n < 268435456:
-        return MORE14[n & 16383] + _LAST[n >> 14]
-    return MORE14[n & 16383] + varint(n >> 14)
+        return CONTINUATION_BYTES[n & 16383] + _FINAL_BYTES[n >> 14]
+    return CONTINUATION_BYTES[n & 16383] + encode_varint(n >> 14)
 
 
-def varint64(n: int) -> bytes:
+def encode_int64_varint(n: int) -> bytes:
     """Encode an int64 as a varint. Negative numbers take ten bytes, as two's complement."""
-    return varint(n & _U64)
+    return encode_varint(n & _UINT64_MASK)
 
 
-def tag(number: int, wire_type: int) -> bytes:
+def encode_tag(number: int, wire_type: int) -> bytes:
     """Return the key that precedes a field. Wire types: 0 varint, 2 length-delimited."""
-    return varint(number << 3 | wire_type)
+    return encode_varint(number << 3 | wire_type)
 
 
-_FEW: Final = 128
-_VARINT_KEYS: Final = tuple(tag(number, 0) for number in range(_FEW))
-_DELIMITED_KEYS: Final = tuple(tag(number, 2) for number in range(_FEW))
+_FIELD_NUMBER_LIMIT: Final = 128
+_VARINT_TAGS: Final = tuple(encode_tag(number, 0) for number in range(_FIELD_NUMBER_LIMIT))
+_DELIMITED_TAGS: Final = tuple(encode_tag(number, 2) for number in range(_FIELD_NUMBER_LIMIT))
 
 
-def delimited(number: int, payload: bytes) -> bytes:
+def encode_delimited(number: int, payload: bytes) -> bytes:
     """Encode a length-delimited field (number below 128), even if it is empty."""
-    return b"%b%b%b" % (_DELIMITED_KEYS[number], varint(len(payload)), payload)
+    return b"%b%b%b" % (_DELIMITED_TAGS[number], encode_varint(len(payload)), payload)
 
 
-def delimited_head(number: int, size: int) -> bytes:
+def encode_delimited_header(number: int, size: int) -> bytes:
     """Return the bytes that precede the content of a length-delimited field (number below 128)."""
-    return _DELIMITED_KEYS[number] + varint(size)
+    return _DELIMITED_TAGS[number] + encode_varint(size)
 
 
-def int64_field(number: int, value: int) -> bytes:
+def encode_int64_field(number: int, value: int) -> bytes:
     """Encode an int64 field (number below 128) as in proto3, which omits zeros."""
     if value > 0:
-        return _VARINT_KEYS[number] + varint(value)
-    return _VARINT_KEYS[number] + varint(value & _U64) if value else b""
+        return _VARINT_TAGS[number] + encode_varint(value)
+    return _VARINT_TAGS[number] + encode_varint(value & _UINT64_MASK) if value else b""

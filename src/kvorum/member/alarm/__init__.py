@@ -1,5 +1,5 @@
 """The active alarms, and the members that raised them."""
 
-from kvorum.member.alarm.store import AlarmStore, alarm_name
+from kvorum.member.alarm.store import AlarmStore, get_alarm_name
 
-__all__ = ["AlarmStore", "alarm_name"]
+__all__ = ["AlarmStore", "get_alarm_name"]

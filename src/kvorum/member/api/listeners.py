@@ -17,31 +17,31 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.common.h2.server import GrpcServer
 from kvorum.common.log import get_logger
-from kvorum.common.net.accepting import BACKLOG
-from kvorum.common.net.keepalive import keep_alive
-from kvorum.common.net.urls import URL, to_look_up
-from kvorum.member.server.errors import CannotListen
+from kvorum.common.net.accepting import LISTEN_BACKLOG
+from kvorum.common.net.keepalive import enable_tcp_keepalive
+from kvorum.common.net.urls import URL, encode_host_for_lookup
+from kvorum.member.server.errors import ListenError
 
 if TYPE_CHECKING:
-    from kvorum.common.net.tls.acceptor import Acceptor
+    from kvorum.common.net.tls.acceptor import TlsAcceptor
 
-DRAIN_SECONDS: Final = 0.5
+DRAIN_TIMEOUT_SECONDS: Final = 0.5
 """Seconds that running requests have to finish when a member stops."""
-_NO_SUCH_ADDRESS: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+_NO_IPV6_ERRNOS: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """Errors on systems without IPv6."""
-_BOTH_KINDS: Final = {
+_DUAL_STACK_ADDRESSES: Final = {
     "0.0.0.0": [(socket.AF_INET, ("0.0.0.0", 0)), (socket.AF_INET6, ("::", 0))],
     "::": [(socket.AF_INET6, ("::", 0)), (socket.AF_INET, ("0.0.0.0", 0))],
 }
 """Either host means all addresses of the machine, both IPv4 and IPv6."""
 
-Bound = list[tuple[URL, list[socket.socket]]]
+BoundSockets = list[tuple[URL, list[socket.socket]]]
 """URLs with their actual ports, and the sockets for each."""
 
 lg = get_logger()
 
 
-class Listeners:
+class ListenerGroup:
     """The listeners for clients, or those for other members. ``servers`` has one entry for each
     kind of traffic."""
 
@@ -52,29 +52,33 @@ class Listeners:
         self._reuse_port = reuse_port
         self._sockets: list[socket.socket] = []
         # The files of Unix sockets, with device and inode.
-        self._files: dict[str, tuple[int, int]] = {}
+        self._socket_files: dict[str, tuple[int, int]] = {}
 
-    def bind(self, urls: Iterable[URL], *, listen: bool = True, shared: bool = False) -> Bound:
+    def bind(
+        self, urls: Iterable[URL], *, listen: bool = True, shared: bool = False
+    ) -> BoundSockets:
         """Bind sockets to the addresses. Clients can connect immediately, and wait until a server
         accepts them. Without ``listen``, their connections are refused until then. With ``shared``,
         several URLs can use the same address.
 
         Raises StartError if an address is not available.
         """
-        bound: Bound = []
+        bound: BoundSockets = []
         for url in urls:
-            known = [sockets for other, sockets in bound if shared and _same_address(url, other)]
-            bound.append((url, known[0]) if known else self._take(url, listen=listen))
+            existing = [
+                sockets for other, sockets in bound if shared and _is_same_address(url, other)
+            ]
+            bound.append((url, existing[0]) if existing else self._bind_url(url, listen=listen))
         return bound
 
-    def _take(self, url: URL, *, listen: bool) -> tuple[URL, list[socket.socket]]:
+    def _bind_url(self, url: URL, *, listen: bool) -> tuple[URL, list[socket.socket]]:
         try:
             sockets = self._bind_unix(url) if url.is_unix else self._bind_tcp(url)
             if listen:
-                for listening in sockets:
-                    listening.listen(BACKLOG)
+                for sock in sockets:
+                    sock.listen(LISTEN_BACKLOG)
         except OSError as error:
-            raise CannotListen(url, error) from error
+            raise ListenError(url, error) from error
         if not url.is_unix:
             url = url.with_port(sockets[0].getsockname()[1])
         return url, sockets
@@ -85,52 +89,52 @@ class Listeners:
             if stat.S_ISSOCK(os.lstat(path).st_mode):
                 # A process that was killed has left this file, which would make bind() fail.
                 os.unlink(path)
-        listening = self._bind(socket.AF_UNIX, path)
-        made = os.lstat(path)
-        self._files[os.path.abspath(path)] = made.st_dev, made.st_ino
-        return [listening]
+        sock = self._bind_socket(socket.AF_UNIX, path)
+        info = os.lstat(path)
+        self._socket_files[os.path.abspath(path)] = info.st_dev, info.st_ino
+        return [sock]
 
     def _bind_tcp(self, url: URL) -> list[socket.socket]:
         """Bind sockets to all addresses of the host. The first must succeed. Others may be
         unavailable, for example on a machine without IPv6."""
-        first, *others = _addresses(url.host)
-        sockets = [self._bind(first[0], _at_port(first[1], url.port))]
+        first, *others = _resolve_host(url.host)
+        sockets = [self._bind_socket(first[0], _replace_port(first[1], url.port))]
         # If the port is 0, the system chooses one for the first address. The others must use the
         # same one.
         port = sockets[0].getsockname()[1]
         for family, address in others:
             try:
-                sockets.append(self._bind(family, _at_port(address, port)))
+                sockets.append(self._bind_socket(family, _replace_port(address, port)))
             except OSError as error:
-                if error.errno not in _NO_SUCH_ADDRESS:
+                if error.errno not in _NO_IPV6_ERRNOS:
                     lg.warn("failed to listen", url=str(url), address=address[0], error=error)
         return sockets
 
-    def _bind(self, family: int, address: Any) -> socket.socket:
+    def _bind_socket(self, family: int, address: Any) -> socket.socket:
         is_tcp = family != socket.AF_UNIX
         # Specify the protocol, because asyncio's own event loop sets TCP_NODELAY only then.
         protocol = socket.IPPROTO_TCP if is_tcp else 0
-        listening = socket.socket(family, socket.SOCK_STREAM, protocol)
+        sock = socket.socket(family, socket.SOCK_STREAM, protocol)
         # Recorded before anything can fail, so that `close` finds it.
-        self._sockets.append(listening)
+        self._sockets.append(sock)
         if is_tcp:
-            keep_alive(listening)
+            enable_tcp_keepalive(sock)
             # As in Go. Otherwise, connections of a member that has just stopped would block the
             # address.
-            listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if self._reuse_port:
-                listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         # Without this option, the IPv6 socket would also accept IPv4 connections, and binding the
         # IPv4 socket would fail.
         if family == socket.AF_INET6:
-            listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        listening.bind(address)
-        self.addresses.append(listening.getsockname())
-        listening.setblocking(False)
-        return listening
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        sock.bind(address)
+        self.addresses.append(sock.getsockname())
+        sock.setblocking(False)
+        return sock
 
     async def serve(
-        self, bound: Bound, server: GrpcServer, *, acceptor: Acceptor | None = None
+        self, bound: BoundSockets, server: GrpcServer, *, acceptor: TlsAcceptor | None = None
     ) -> None:
         """Serve these addresses. Those with TLS need an ``acceptor``. An address that has URLs with
         and without TLS accepts both kinds of connections.
@@ -139,30 +143,30 @@ class Listeners:
         """
         # Recorded first, so that `close` also stops the other listeners if one fails.
         self.servers.append(server)
-        named: dict[socket.socket, list[URL]] = {}
+        urls_by_socket: dict[socket.socket, list[URL]] = {}
         for url, sockets in bound:
-            for listening in sockets:
-                named.setdefault(listening, []).append(url)
-        for listening, urls in named.items():
-            by_tls = [url.is_tls for url in urls]
+            for sock in sockets:
+                urls_by_socket.setdefault(sock, []).append(url)
+        for sock, urls in urls_by_socket.items():
+            uses_tls = [url.is_tls for url in urls]
             accept = None
-            if any(by_tls):
+            if any(uses_tls):
                 assert acceptor, "settings without a certificate were rejected"
-                accept = partial(acceptor.accept, optional=not all(by_tls))
+                accept = partial(acceptor.wrap_protocol_factory, allow_plaintext=not all(uses_tls))
             try:
-                await server.listen(listening, accept=accept)
+                await server.listen(sock, accept=accept)
             except OSError as error:
-                raise CannotListen(urls[0], error) from error
+                raise ListenError(urls[0], error) from error
 
-    def message_bytes(self) -> tuple[int, int]:
+    def get_traffic_bytes(self) -> tuple[int, int]:
         """Return the bytes of gRPC messages received and sent, including the prefix of each
         message."""
-        counted = [server.message_bytes() for server in self.servers]
-        return sum(received for received, _ in counted), sum(sent for _, sent in counted)
+        counts = [server.message_bytes() for server in self.servers]
+        return sum(received for received, _ in counts), sum(sent for _, sent in counts)
 
     async def drain(self) -> None:
         """Stop accepting requests, and give running requests a moment to finish."""
-        await asyncio.gather(*(server.drain(DRAIN_SECONDS) for server in self.servers))
+        await asyncio.gather(*(server.drain(DRAIN_TIMEOUT_SECONDS) for server in self.servers))
 
     def close(self) -> None:
         """Close all connections and sockets."""
@@ -170,43 +174,43 @@ class Listeners:
             server.close()
         self.servers.clear()
         # After a failed start, some sockets are bound but not used by a server.
-        for listening in self._sockets:
-            listening.close()
+        for sock in self._sockets:
+            sock.close()
         self._sockets.clear()
-        for path, made in self._files.items():
-            _remove_file(path, made)
-        self._files.clear()
+        for path, file_id in self._socket_files.items():
+            _remove_socket_file(path, file_id)
+        self._socket_files.clear()
 
 
-def _same_address(one: URL, other: URL) -> bool:
-    return (one.is_unix, one.netloc, one.path) == (other.is_unix, other.netloc, other.path)
+def _is_same_address(url: URL, other: URL) -> bool:
+    return (url.is_unix, url.netloc, url.path) == (other.is_unix, other.netloc, other.path)
 
 
-def _remove_file(path: str, made: tuple[int, int]) -> None:
+def _remove_socket_file(path: str, file_id: tuple[int, int]) -> None:
     """Delete the file of a Unix socket, unless another process has replaced it."""
     with suppress(OSError):
-        found = os.lstat(path)
-        if (found.st_dev, found.st_ino) == made:
+        info = os.lstat(path)
+        if (info.st_dev, info.st_ino) == file_id:
             os.unlink(path)
 
 
-def _addresses(host: str) -> list[tuple[int, Any]]:
+def _resolve_host(host: str) -> list[tuple[int, Any]]:
     """Return the addresses of a host. If a name has both IPv4 and IPv6 addresses, IPv4 comes first,
     because etcd uses only that one. Raises OSError."""
-    if host in _BOTH_KINDS:
-        return list(_BOTH_KINDS[host])
-    name = to_look_up(host)
+    if host in _DUAL_STACK_ADDRESSES:
+        return list(_DUAL_STACK_ADDRESSES[host])
+    name = encode_host_for_lookup(host)
     try:
         # Without this flag, macOS consults system services even for an IP address, which is not
         # safe in a forked process, such as a member of the pytest fixtures.
-        found = socket.getaddrinfo(name, 0, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+        infos = socket.getaddrinfo(name, 0, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
-        found = socket.getaddrinfo(name, 0, type=socket.SOCK_STREAM)
-    addresses = dict.fromkeys((family, address) for family, _, _, _, address in found)
-    return sorted(addresses, key=lambda one: one[0] != socket.AF_INET)
+        infos = socket.getaddrinfo(name, 0, type=socket.SOCK_STREAM)
+    addresses = dict.fromkeys((family, address) for family, _, _, _, address in infos)
+    return sorted(addresses, key=lambda entry: entry[0] != socket.AF_INET)
 
 
-def _at_port(address: Any, port: int) -> Any:
+def _replace_port(address: Any, port: int) -> Any:
     """Return the address with a different port. An IPv6 address can have more parts, such as the
     network interface."""
     return (address[0], port, *address[2:])

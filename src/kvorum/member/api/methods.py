@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
-from kvorum.common.pb import message_class, pool
+from kvorum.common.pb import get_descriptor_pool, get_message_class
 
 if TYPE_CHECKING:
-    from kvorum.member.api.rpc.services import Services
+    from kvorum.member.api.rpc.services import ServiceRegistry
 
-FindHandler = Callable[["Services"], Callable[..., Any]]
+HandlerGetter = Callable[["ServiceRegistry"], Callable[..., Any]]
 """Returns a method's handler from the services of a member, which loads the service if needed."""
 
 
-class MethodKind(Enum):
+class StreamingKind(Enum):
     """How many messages each side sends. The values are the labels in gRPC's metrics."""
 
     UNARY = "unary"
@@ -30,7 +30,7 @@ class MethodKind(Enum):
     BIDI_STREAM = "bidi_stream"
 
 
-class Learners(Enum):
+class LearnerSupport(Enum):
     """Whether a learner serves the method. A learner does not take part in consensus, so it can
     only return the data that it has."""
 
@@ -40,10 +40,10 @@ class Learners(Enum):
     YES = "yes"
 
 
-class Access(Enum):
+class AccessLevel(Enum):
     """Who may call a method while authentication is enabled."""
 
-    ANYBODY = "anybody"
+    PUBLIC = "anybody"
     USER = "user"
     """Any authenticated user."""
     ROLES = "roles"
@@ -53,18 +53,18 @@ class Access(Enum):
     ROOT = "root"
 
 
-class Rpc(NamedTuple):
+class MethodSpec(NamedTuple):
     """A gRPC method. ``request`` and ``response`` are its message types, also for streams."""
 
     service: str
     name: str
-    handler: FindHandler
+    handler: HandlerGetter
     request: type[Message]
     response: type[Message]
-    kind: MethodKind
-    learners: Learners
-    access: Access
-    gateway: tuple[str, ...]
+    kind: StreamingKind
+    learners: LearnerSupport
+    access: AccessLevel
+    gateway_paths: tuple[str, ...]
     """The paths at which the JSON gateway serves the method; empty if it does not."""
 
     @property
@@ -77,155 +77,189 @@ class Rpc(NamedTuple):
         return self.name, self.service, self.kind.value
 
 
-class _Service(NamedTuple):
+class _ServiceSpec(NamedTuple):
     """A gRPC service. ``access`` and ``learners`` apply to the methods that do not set them."""
 
     name: str
-    access: Access = Access.ROLES
-    learners: Learners = Learners.NO
+    access: AccessLevel = AccessLevel.ROLES
+    learners: LearnerSupport = LearnerSupport.NO
 
-    def rpc(
+    def method(
         self,
         name: str,
-        handler: FindHandler,
-        *gateway: str,
-        access: Access | None = None,
-        learners: Learners | None = None,
-    ) -> Rpc:
-        """Return a row of the table. ``gateway`` contains the paths below ``/v3/``. The message
+        handler: HandlerGetter,
+        *gateway_paths: str,
+        access: AccessLevel | None = None,
+        learners: LearnerSupport | None = None,
+    ) -> MethodSpec:
+        """Return a row of the table. ``gateway_paths`` contains the paths below ``/v3/``. The message
         types and the kind come from the descriptor."""
-        method = pool().FindServiceByName(self.name).methods_by_name[name]
-        kind = MethodKind.SERVER_STREAM if method.server_streaming else MethodKind.UNARY
-        return Rpc(
+        method = get_descriptor_pool().FindServiceByName(self.name).methods_by_name[name]
+        kind = StreamingKind.SERVER_STREAM if method.server_streaming else StreamingKind.UNARY
+        return MethodSpec(
             self.name,
             name,
             handler,
-            message_class(method.input_type),
-            message_class(method.output_type),
-            MethodKind.BIDI_STREAM if method.client_streaming else kind,
+            get_message_class(method.input_type),
+            get_message_class(method.output_type),
+            StreamingKind.BIDI_STREAM if method.client_streaming else kind,
             learners or self.learners,
             access or self.access,
-            tuple(f"/v3/{path}" for path in gateway),
+            tuple(f"/v3/{path}" for path in gateway_paths),
         )
 
 
-_KV: Final = _Service("etcdserverpb.KV")
-_WATCH: Final = _Service("etcdserverpb.Watch")
-_LEASE: Final = _Service("etcdserverpb.Lease")
-_CLUSTER: Final = _Service("etcdserverpb.Cluster", access=Access.ROOT)
-_MAINTENANCE: Final = _Service("etcdserverpb.Maintenance", access=Access.ROOT)
-_AUTH: Final = _Service("etcdserverpb.Auth")
-_LOCK: Final = _Service("v3lockpb.Lock")
-_ELECTION: Final = _Service("v3electionpb.Election")
-_HEALTH: Final = _Service("grpc.health.v1.Health", access=Access.ANYBODY)
-_INSIGHT: Final = _Service("insightpb.Insight", access=Access.ROOT, learners=Learners.YES)
+_KV: Final = _ServiceSpec("etcdserverpb.KV")
+_WATCH: Final = _ServiceSpec("etcdserverpb.Watch")
+_LEASE: Final = _ServiceSpec("etcdserverpb.Lease")
+_CLUSTER: Final = _ServiceSpec("etcdserverpb.Cluster", access=AccessLevel.ROOT)
+_MAINTENANCE: Final = _ServiceSpec("etcdserverpb.Maintenance", access=AccessLevel.ROOT)
+_AUTH: Final = _ServiceSpec("etcdserverpb.Auth")
+_LOCK: Final = _ServiceSpec("v3lockpb.Lock")
+_ELECTION: Final = _ServiceSpec("v3electionpb.Election")
+_HEALTH: Final = _ServiceSpec("grpc.health.v1.Health", access=AccessLevel.PUBLIC)
+_INSIGHT: Final = _ServiceSpec(
+    "insightpb.Insight", access=AccessLevel.ROOT, learners=LearnerSupport.YES
+)
 
-_ROWS: Final = (
-    _KV.rpc("Range", lambda s: s.kv.range, "kv/range", learners=Learners.SERIALIZABLE),
-    _KV.rpc("RangeStream", lambda s: s.kv.range_stream),  # not served by etcd's gateway
-    _KV.rpc("Put", lambda s: s.kv.put, "kv/put"),
-    _KV.rpc("DeleteRange", lambda s: s.kv.delete_range, "kv/deleterange"),
-    _KV.rpc("Txn", lambda s: s.kv.txn, "kv/txn"),
-    _KV.rpc("Compact", lambda s: s.kv.compact, "kv/compaction", access=Access.ROOT),
-    _WATCH.rpc("Watch", lambda s: s.watch.watch, "watch"),
-    _LEASE.rpc("LeaseGrant", lambda s: s.lease.lease_grant, "lease/grant"),
+_METHOD_SPECS: Final = (
+    _KV.method("Range", lambda s: s.kv.range, "kv/range", learners=LearnerSupport.SERIALIZABLE),
+    _KV.method("RangeStream", lambda s: s.kv.range_stream),  # not served by etcd's gateway
+    _KV.method("Put", lambda s: s.kv.put, "kv/put"),
+    _KV.method("DeleteRange", lambda s: s.kv.delete_range, "kv/deleterange"),
+    _KV.method("Txn", lambda s: s.kv.txn, "kv/txn"),
+    _KV.method("Compact", lambda s: s.kv.compact, "kv/compaction", access=AccessLevel.ROOT),
+    _WATCH.method("Watch", lambda s: s.watch.watch, "watch"),
+    _LEASE.method("LeaseGrant", lambda s: s.lease.lease_grant, "lease/grant"),
     # The paths below ``kv/`` are the old ones. etcd deprecated them in 3.4, and still serves them
     # in 3.7.
-    _LEASE.rpc("LeaseRevoke", lambda s: s.lease.lease_revoke, "lease/revoke", "kv/lease/revoke"),
-    _LEASE.rpc("LeaseKeepAlive", lambda s: s.lease.lease_keep_alive, "lease/keepalive"),
-    _LEASE.rpc(
+    _LEASE.method("LeaseRevoke", lambda s: s.lease.lease_revoke, "lease/revoke", "kv/lease/revoke"),
+    _LEASE.method("LeaseKeepAlive", lambda s: s.lease.lease_keep_alive, "lease/keepalive"),
+    _LEASE.method(
         "LeaseTimeToLive",
         lambda s: s.lease.lease_time_to_live,
         "lease/timetolive",
         "kv/lease/timetolive",
-        access=Access.USER,
+        access=AccessLevel.USER,
     ),
-    _LEASE.rpc(
+    _LEASE.method(
         "LeaseLeases",
         lambda s: s.lease.lease_leases,
         "lease/leases",
         "kv/lease/leases",
-        access=Access.USER,
+        access=AccessLevel.USER,
     ),
-    _CLUSTER.rpc("MemberAdd", lambda s: s.cluster.member_add, "cluster/member/add"),
-    _CLUSTER.rpc("MemberRemove", lambda s: s.cluster.member_remove, "cluster/member/remove"),
-    _CLUSTER.rpc("MemberUpdate", lambda s: s.cluster.member_update, "cluster/member/update"),
-    _CLUSTER.rpc(
-        "MemberList", lambda s: s.cluster.member_list, "cluster/member/list", access=Access.USER
+    _CLUSTER.method("MemberAdd", lambda s: s.cluster.member_add, "cluster/member/add"),
+    _CLUSTER.method("MemberRemove", lambda s: s.cluster.member_remove, "cluster/member/remove"),
+    _CLUSTER.method("MemberUpdate", lambda s: s.cluster.member_update, "cluster/member/update"),
+    _CLUSTER.method(
+        "MemberList",
+        lambda s: s.cluster.member_list,
+        "cluster/member/list",
+        access=AccessLevel.USER,
     ),
-    _CLUSTER.rpc("MemberPromote", lambda s: s.cluster.member_promote, "cluster/member/promote"),
-    _MAINTENANCE.rpc(
-        "Alarm", lambda s: s.maintenance.alarm, "maintenance/alarm", access=Access.USER
+    _CLUSTER.method("MemberPromote", lambda s: s.cluster.member_promote, "cluster/member/promote"),
+    _MAINTENANCE.method(
+        "Alarm", lambda s: s.maintenance.alarm, "maintenance/alarm", access=AccessLevel.USER
     ),
-    _MAINTENANCE.rpc(
+    _MAINTENANCE.method(
         "Status",
         lambda s: s.maintenance.status,
         "maintenance/status",
-        access=Access.USER,
-        learners=Learners.YES,
+        access=AccessLevel.USER,
+        learners=LearnerSupport.YES,
     ),
-    _MAINTENANCE.rpc("Defragment", lambda s: s.maintenance.defragment, "maintenance/defragment"),
-    _MAINTENANCE.rpc("Hash", lambda s: s.maintenance.hash, "maintenance/hash"),
-    _MAINTENANCE.rpc("HashKV", lambda s: s.maintenance.hash_kv, "maintenance/hashkv"),
-    _MAINTENANCE.rpc(
-        "Snapshot", lambda s: s.snapshots.snapshot, "maintenance/snapshot", learners=Learners.YES
+    _MAINTENANCE.method("Defragment", lambda s: s.maintenance.defragment, "maintenance/defragment"),
+    _MAINTENANCE.method("Hash", lambda s: s.maintenance.hash, "maintenance/hash"),
+    _MAINTENANCE.method("HashKV", lambda s: s.maintenance.hash_kv, "maintenance/hashkv"),
+    _MAINTENANCE.method(
+        "Snapshot",
+        lambda s: s.snapshots.snapshot,
+        "maintenance/snapshot",
+        learners=LearnerSupport.YES,
     ),
-    _MAINTENANCE.rpc(
+    _MAINTENANCE.method(
         "MoveLeader", lambda s: s.maintenance.move_leader, "maintenance/transfer-leadership"
     ),
-    _MAINTENANCE.rpc("Downgrade", lambda s: s.maintenance.downgrade, "maintenance/downgrade"),
+    _MAINTENANCE.method("Downgrade", lambda s: s.maintenance.downgrade, "maintenance/downgrade"),
     # Most of these require root. Like roles, this is checked when the request is executed.
-    _AUTH.rpc("AuthEnable", lambda s: s.auth.auth_enable, "auth/enable"),
-    _AUTH.rpc("AuthDisable", lambda s: s.auth.auth_disable, "auth/disable"),
-    _AUTH.rpc("AuthStatus", lambda s: s.auth.auth_status, "auth/status"),
-    _AUTH.rpc(
-        "Authenticate", lambda s: s.auth.authenticate, "auth/authenticate", access=Access.ANYBODY
+    _AUTH.method("AuthEnable", lambda s: s.auth.auth_enable, "auth/enable"),
+    _AUTH.method("AuthDisable", lambda s: s.auth.auth_disable, "auth/disable"),
+    _AUTH.method("AuthStatus", lambda s: s.auth.auth_status, "auth/status"),
+    _AUTH.method(
+        "Authenticate",
+        lambda s: s.auth.authenticate,
+        "auth/authenticate",
+        access=AccessLevel.PUBLIC,
     ),
-    _AUTH.rpc("UserAdd", lambda s: s.auth.user_add, "auth/user/add"),
-    _AUTH.rpc("UserGet", lambda s: s.auth.user_get, "auth/user/get"),
-    _AUTH.rpc("UserList", lambda s: s.auth.user_list, "auth/user/list"),
-    _AUTH.rpc("UserDelete", lambda s: s.auth.user_delete, "auth/user/delete"),
-    _AUTH.rpc("UserChangePassword", lambda s: s.auth.user_change_password, "auth/user/changepw"),
-    _AUTH.rpc("UserGrantRole", lambda s: s.auth.user_grant_role, "auth/user/grant"),
-    _AUTH.rpc("UserRevokeRole", lambda s: s.auth.user_revoke_role, "auth/user/revoke"),
-    _AUTH.rpc("RoleAdd", lambda s: s.auth.role_add, "auth/role/add"),
-    _AUTH.rpc("RoleGet", lambda s: s.auth.role_get, "auth/role/get"),
-    _AUTH.rpc("RoleList", lambda s: s.auth.role_list, "auth/role/list"),
-    _AUTH.rpc("RoleDelete", lambda s: s.auth.role_delete, "auth/role/delete"),
-    _AUTH.rpc("RoleGrantPermission", lambda s: s.auth.role_grant_permission, "auth/role/grant"),
-    _AUTH.rpc("RoleRevokePermission", lambda s: s.auth.role_revoke_permission, "auth/role/revoke"),
-    _LOCK.rpc("Lock", lambda s: s.lock.lock, "lock/lock"),
-    _LOCK.rpc("Unlock", lambda s: s.lock.unlock, "lock/unlock"),
-    _ELECTION.rpc("Campaign", lambda s: s.election.campaign, "election/campaign"),
-    _ELECTION.rpc("Proclaim", lambda s: s.election.proclaim, "election/proclaim"),
-    _ELECTION.rpc("Leader", lambda s: s.election.leader, "election/leader"),
-    _ELECTION.rpc("Observe", lambda s: s.election.observe, "election/observe"),
-    _ELECTION.rpc("Resign", lambda s: s.election.resign, "election/resign"),
+    _AUTH.method("UserAdd", lambda s: s.auth.user_add, "auth/user/add"),
+    _AUTH.method("UserGet", lambda s: s.auth.user_get, "auth/user/get"),
+    _AUTH.method("UserList", lambda s: s.auth.user_list, "auth/user/list"),
+    _AUTH.method("UserDelete", lambda s: s.auth.user_delete, "auth/user/delete"),
+    _AUTH.method("UserChangePassword", lambda s: s.auth.user_change_password, "auth/user/changepw"),
+    _AUTH.method("UserGrantRole", lambda s: s.auth.user_grant_role, "auth/user/grant"),
+    _AUTH.method("UserRevokeRole", lambda s: s.auth.user_revoke_role, "auth/user/revoke"),
+    _AUTH.method("RoleAdd", lambda s: s.auth.role_add, "auth/role/add"),
+    _AUTH.method("RoleGet", lambda s: s.auth.role_get, "auth/role/get"),
+    _AUTH.method("RoleList", lambda s: s.auth.role_list, "auth/role/list"),
+    _AUTH.method("RoleDelete", lambda s: s.auth.role_delete, "auth/role/delete"),
+    _AUTH.method("RoleGrantPermission", lambda s: s.auth.role_grant_permission, "auth/role/grant"),
+    _AUTH.method(
+        "RoleRevokePermission", lambda s: s.auth.role_revoke_permission, "auth/role/revoke"
+    ),
+    _LOCK.method("Lock", lambda s: s.lock.lock, "lock/lock"),
+    _LOCK.method("Unlock", lambda s: s.lock.unlock, "lock/unlock"),
+    _ELECTION.method("Campaign", lambda s: s.election.campaign, "election/campaign"),
+    _ELECTION.method("Proclaim", lambda s: s.election.proclaim, "election/proclaim"),
+    _ELECTION.method("Leader", lambda s: s.election.leader, "election/leader"),
+    _ELECTION.method("Observe", lambda s: s.election.observe, "election/observe"),
+    _ELECTION.method("Resign", lambda s: s.election.resign, "election/resign"),
     # These do not need consensus. However, etcd's learners refuse all methods except a few, and
     # these are not among them.
-    _HEALTH.rpc("Check", lambda s: s.health.check),
-    _HEALTH.rpc("List", lambda s: s.health.list),
-    _HEALTH.rpc("Watch", lambda s: s.health.watch),
+    _HEALTH.method("Check", lambda s: s.health.check),
+    _HEALTH.method("List", lambda s: s.health.list),
+    _HEALTH.method("Watch", lambda s: s.health.watch),
     # Kvorum's own methods. Those that show keys require permission to read them, or root.
-    _INSIGHT.rpc("Members", lambda s: s.insight.forward, "insight/members", access=Access.USER),
-    _INSIGHT.rpc("Diagnose", lambda s: s.insight.forward, "insight/diagnose", access=Access.USER),
-    _INSIGHT.rpc("Events", lambda s: s.insight.forward, "insight/events", access=Access.USER),
-    _INSIGHT.rpc("Tree", lambda s: s.insight.forward, "insight/tree", access=Access.ROLES),
-    _INSIGHT.rpc("Versions", lambda s: s.insight.forward, "insight/versions", access=Access.ROLES),
-    _INSIGHT.rpc("Writers", lambda s: s.insight.forward, "insight/writers"),
-    _INSIGHT.rpc("Held", lambda s: s.insight.forward, "insight/held", access=Access.ROLES),
-    _INSIGHT.rpc("Rights", lambda s: s.insight.forward, "insight/rights"),
-    _INSIGHT.rpc("Traffic", lambda s: s.insight.forward, "insight/traffic"),
-    _INSIGHT.rpc("Space", lambda s: s.insight.forward, "insight/space"),
-    _INSIGHT.rpc("Backups", lambda s: s.insight.forward, "insight/backups"),
-    _INSIGHT.rpc("Visit", lambda s: s.insight.visit, "insight/visit", access=Access.ANYBODY),
+    _INSIGHT.method(
+        "Members",
+        lambda s: s.insight.forward_to_sidecar,
+        "insight/members",
+        access=AccessLevel.USER,
+    ),
+    _INSIGHT.method(
+        "Diagnose",
+        lambda s: s.insight.forward_to_sidecar,
+        "insight/diagnose",
+        access=AccessLevel.USER,
+    ),
+    _INSIGHT.method(
+        "Events", lambda s: s.insight.forward_to_sidecar, "insight/events", access=AccessLevel.USER
+    ),
+    _INSIGHT.method(
+        "Tree", lambda s: s.insight.forward_to_sidecar, "insight/tree", access=AccessLevel.ROLES
+    ),
+    _INSIGHT.method(
+        "Versions",
+        lambda s: s.insight.forward_to_sidecar,
+        "insight/versions",
+        access=AccessLevel.ROLES,
+    ),
+    _INSIGHT.method("Writers", lambda s: s.insight.forward_to_sidecar, "insight/writers"),
+    _INSIGHT.method(
+        "Held", lambda s: s.insight.forward_to_sidecar, "insight/held", access=AccessLevel.ROLES
+    ),
+    _INSIGHT.method("Rights", lambda s: s.insight.forward_to_sidecar, "insight/rights"),
+    _INSIGHT.method("Traffic", lambda s: s.insight.forward_to_sidecar, "insight/traffic"),
+    _INSIGHT.method("Space", lambda s: s.insight.forward_to_sidecar, "insight/space"),
+    _INSIGHT.method("Backups", lambda s: s.insight.forward_to_sidecar, "insight/backups"),
+    _INSIGHT.method("Visit", lambda s: s.insight.visit, "insight/visit", access=AccessLevel.PUBLIC),
 )
 
-METHODS: Final = {rpc.path: rpc for rpc in _ROWS}
+METHODS: Final = {rpc.path: rpc for rpc in _METHOD_SPECS}
 """The rows by path, such as ``/etcdserverpb.KV/Range``."""
 
 
-def current_path(path: str) -> str:
+def rewrite_v3beta_path(path: str) -> str:
     """Return the gateway's current path for an older one: earlier releases used ``/v3beta/``
     instead of ``/v3/``."""
     return "/v3/" + path.removeprefix("/v3beta/") if path.startswith("/v3beta/") else path

@@ -6,66 +6,79 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from kvorum.common.config import ServerConfig
-from kvorum.common.failures import counted
+from kvorum.common.failures import make_counting_error_reporter
 from kvorum.common.h2.server import GrpcServer
 from kvorum.common.log import get_logger
-from kvorum.common.net.urls import strings
-from kvorum.common.telemetry import Telemetry
-from kvorum.member.api.listeners import Bound, Listeners
-from kvorum.member.peer.context import Timing
+from kvorum.common.net.urls import urls_to_strings
+from kvorum.common.telemetry import MemberMetrics
+from kvorum.member.api.listeners import BoundSockets, ListenerGroup
+from kvorum.member.peer.context import TransportTiming
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.peer.interface import Host, Transport
-from kvorum.member.peer.rafthttp import Rafthttp
-from kvorum.member.peer.service import PEER_LIMITS, PeerService, takes_upgrade, wants_body_stream
-from kvorum.member.server.booted import Booted
+from kvorum.member.peer.interface import Transport, TransportHost
+from kvorum.member.peer.rafthttp import RaftHttpTransport
+from kvorum.member.peer.service import (
+    PEER_LIMITS,
+    PeerHttpHandler,
+    is_reverse_dial_upgrade,
+    should_stream_body,
+)
+from kvorum.member.server.booted import BootState
 from kvorum.member.server.server import Server
 
 if TYPE_CHECKING:
-    from kvorum.common.net.tls.acceptor import Acceptor
+    from kvorum.common.net.tls.acceptor import TlsAcceptor
 
-DIAL_SECONDS: Final = 1.0
+DIAL_TIMEOUT_SECONDS: Final = 1.0
 """Seconds to wait for a connection to another member. As in etcd, an election timeout is added."""
 
 lg = get_logger()
 
 
-class Peering:
-    """Connects a server with the other members: ``connect`` creates its transport, and ``listen``
+class PeerNetwork:
+    """Connects a server with the other members: ``create_transport`` creates its transport, and ``listen``
     accepts their connections."""
 
     def __init__(
-        self, config: ServerConfig, booted: Booted, http: HttpClient, telemetry: Telemetry
+        self,
+        config: ServerConfig,
+        boot_state: BootState,
+        http: HttpClient,
+        telemetry: MemberMetrics,
     ) -> None:
         self._config = config
-        self._member = booted.cluster.local
-        self._cluster_id = booted.cluster.id
+        self._member_id = boot_state.cluster.local
+        self._cluster_id = boot_state.cluster.id
         self._http = http
         self._telemetry = telemetry
-        self._service: PeerService | None = None
+        self._service: PeerHttpHandler | None = None
 
-    def connect(self, host: Host) -> Transport:
-        """Create the transport for a server (this is a `MakeTransport`)."""
+    def create_transport(self, host: TransportHost) -> Transport:
+        """Create the transport for a server (this is a `TransportFactory`)."""
         config = self._config
-        transport = Rafthttp(
+        transport = RaftHttpTransport(
             host,
-            local=self._member,
+            local_id=self._member_id,
             cluster_id=self._cluster_id,
-            urls=strings(config.initial_advertise_peer_urls),
+            urls=urls_to_strings(config.initial_advertise_peer_urls),
             http=self._http,
             telemetry=self._telemetry,
-            timing=_timing(config),
+            timing=_build_transport_timeouts(config),
         )
-        self._service = PeerService(transport)
+        self._service = PeerHttpHandler(transport)
         return transport
 
     async def listen(
-        self, server: Server, listeners: Listeners, bound: Bound, acceptor: Acceptor | None
+        self,
+        server: Server,
+        listeners: ListenerGroup,
+        bound: BoundSockets,
+        acceptor: TlsAcceptor | None,
     ) -> None:
         """Serve other members on addresses that are already bound. Raises StartError."""
         assert self._service is not None, "the server has no transport yet"
-        for path, handler in server.peer_routes().items():
+        for path, handler in server.get_peer_routes().items():
             self._service.mount(path, handler)
-        limits = PEER_LIMITS.changed(
+        limits = PEER_LIMITS.with_overrides(
             http_idle_timeout=self._config.raft_read_timeout,
             write_stall_timeout=self._config.raft_write_timeout,
             # A message can contain a single entry as large as the largest request of a client.
@@ -75,24 +88,24 @@ class Peering:
             {},  # etcd members use plain HTTP with each other
             self._service.handle,
             limits,
-            report=counted(self._telemetry.server.serving_failures),
-            wants_body_stream=wants_body_stream,
-            takes_upgrade=takes_upgrade,
+            report=make_counting_error_reporter(self._telemetry.server.serving_failures),
+            wants_body_stream=should_stream_body,
+            accepts_upgrade=is_reverse_dial_upgrade,
             budget=server.budget,
             serves_peers=True,
         )
-        self._service.serve_by(grpc)
+        self._service.set_reverse_dial_listener(grpc)
         await listeners.serve(bound, grpc, acceptor=acceptor)
         for url, _ in bound:
             lg.info("serving peer traffic", address=str(url))
 
 
-def _timing(config: ServerConfig) -> Timing:
+def _build_transport_timeouts(config: ServerConfig) -> TransportTiming:
     """Return the transport's timeouts, according to the settings. Three heartbeats are sent within
     the read timeout of a stream. The other members' settings are not known here, but should be the
     same."""
-    return Timing(
-        dial=DIAL_SECONDS + config.election_timeout / 1000,
+    return TransportTiming(
+        dial=DIAL_TIMEOUT_SECONDS + config.election_timeout / 1000,
         idle=config.raft_read_timeout,
         heartbeat=config.raft_read_timeout / 3,
     )

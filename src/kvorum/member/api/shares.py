@@ -7,12 +7,12 @@ from collections import OrderedDict, deque
 from time import perf_counter
 from typing import Final, Protocol
 
-TURN_SECONDS: Final = 0.002
+TIME_SLICE_SECONDS: Final = 0.002
 """Maximum seconds for all of this work in one turn of the event loop, unless a single step takes
 longer."""
 
 
-class StepwiseWork(Protocol):
+class IncrementalJob(Protocol):
     def step(self) -> bool:
         """Do a small part of the work, and return whether more can be done now."""
 
@@ -20,39 +20,39 @@ class StepwiseWork(Protocol):
         """Called with the exception that a step has raised. No more steps follow."""
 
 
-class Shares:
+class FairScheduler:
     """Lets clients take turns, no matter how much each has sent. The work of one client is done in
     the order in which it was added."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._work: OrderedDict[object, deque[StepwiseWork]] = OrderedDict()
+        self._jobs: OrderedDict[object, deque[IncrementalJob]] = OrderedDict()
 
-    def add(self, client: object, work: StepwiseWork) -> None:
+    def add(self, client: object, job: IncrementalJob) -> None:
         """Run the work in steps, starting in the next turn of the event loop."""
-        if not self._work:
-            self._loop.call_soon(self._turn)
-        self._work.setdefault(client, deque()).append(work)
+        if not self._jobs:
+            self._loop.call_soon(self._run_time_slice)
+        self._jobs.setdefault(client, deque()).append(job)
 
-    def _turn(self) -> None:
-        end = perf_counter() + TURN_SECONDS
-        while self._work:
-            client, waiting = next(iter(self._work.items()))
-            if not self._advance(waiting[0]):
-                waiting.popleft()
-            if waiting:
-                self._work.move_to_end(client)
+    def _run_time_slice(self) -> None:
+        deadline = perf_counter() + TIME_SLICE_SECONDS
+        while self._jobs:
+            client, queue = next(iter(self._jobs.items()))
+            if not self._run_step(queue[0]):
+                queue.popleft()
+            if queue:
+                self._jobs.move_to_end(client)
             else:
-                del self._work[client]
-            if perf_counter() >= end:
+                del self._jobs[client]
+            if perf_counter() >= deadline:
                 break
-        if self._work:
-            self._loop.call_soon(self._turn)
+        if self._jobs:
+            self._loop.call_soon(self._run_time_slice)
 
-    def _advance(self, work: StepwiseWork) -> bool:
+    def _run_step(self, job: IncrementalJob) -> bool:
         try:
-            return work.step()
+            return job.step()
         # An error of one client must not affect the others.
         except Exception as error:
-            work.fail(error)
+            job.fail(error)
             return False

@@ -7,25 +7,25 @@ from typing import Final
 from kvorum.common.config import ServerConfig
 from kvorum.common.h2.core.limits import Limits
 
-_JSON_GROWTH: Final = 8
+_JSON_EXPANSION_FACTOR: Final = 8
 """JSON is at most this many times as long as the encoded message, not counting whitespace. Base64
 turns three bytes into four characters, and each of these may be written as an escape of six."""
 
 
-def largest_json(config: ServerConfig) -> int:
+def get_max_json_bytes(config: ServerConfig) -> int:
     """Return the maximum size of a request's JSON in bytes, over plain HTTP and WebSocket."""
-    return _JSON_GROWTH * config.max_message_bytes
+    return _JSON_EXPANSION_FACTOR * config.max_message_bytes
 
 
-def client_limits(config: ServerConfig) -> Limits:
+def build_client_limits(config: ServerConfig) -> Limits:
     """Return the limits for client listeners."""
-    body = largest_json(config)
+    max_body = get_max_json_bytes(config)
     defaults = Limits()
     return Limits(
         max_receive_message=config.max_message_bytes,
-        max_http_body=body,
+        max_http_body=max_body,
         # At least one request of maximum size must fit, whatever the flag's value.
-        max_receive_backlog=max(defaults.max_receive_backlog, body),
+        max_receive_backlog=max(defaults.max_receive_backlog, max_body),
         max_concurrent_streams=config.max_concurrent_streams,
         keepalive_interval=config.grpc_keepalive_interval,
         keepalive_timeout=config.grpc_keepalive_timeout,

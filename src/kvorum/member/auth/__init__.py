@@ -4,8 +4,15 @@ This package does no I/O, has no clock, and does not know about requests. `serve
 the user who makes a request, and `server.kv.touches` determines which keys it accesses.
 """
 
-from kvorum.member.auth.rights import Rights
-from kvorum.member.auth.store import ROOT, AuthStore, check_known
-from kvorum.member.auth.tokens import SimpleTokens, Tokens
+from kvorum.member.auth.rights import UserPermissions
+from kvorum.member.auth.store import ROOT, AuthStore, check_authenticated
+from kvorum.member.auth.tokens import SimpleTokenProvider, TokenProvider
 
-__all__ = ["ROOT", "AuthStore", "Rights", "SimpleTokens", "Tokens", "check_known"]
+__all__ = [
+    "ROOT",
+    "AuthStore",
+    "SimpleTokenProvider",
+    "TokenProvider",
+    "UserPermissions",
+    "check_authenticated",
+]

@@ -19,81 +19,81 @@ Interval = tuple[bytes, bytes | None]
 LEFT, RIGHT = 0, 1
 
 
-class _Node:
+class _TreeNode:
     """A permission in the tree: a red or black node with up to two children."""
 
-    __slots__ = ("children", "end", "is_red", "order", "parent", "start")
+    __slots__ = ("children", "end", "is_red", "parent", "sort_key", "start")
 
     def __init__(self, start: bytes, end: bytes | None) -> None:
         self.start = start
         self.end = end
-        self.order = (not start, start, end is None, end or b"")  # an empty start comes last
+        self.sort_key = (not start, start, end is None, end or b"")  # an empty start comes last
         self.is_red = True
-        self.parent: _Node | None = None
-        self.children: list[_Node | None] = [None, None]
+        self.parent: _TreeNode | None = None
+        self.children: list[_TreeNode | None] = [None, None]
 
 
-class Backwards:
+class EtcdIntervalTree:
     """The permissions of a user, in a tree with the same shape as in etcd.
 
     They must be passed in the order in which etcd inserts them.
     """
 
     def __init__(self, permissions: Iterable[Interval]) -> None:
-        self._root: _Node | None = None
+        self._root: _TreeNode | None = None
         for start, end in permissions:
-            self._insert(_Node(start, end))
+            self._insert(_TreeNode(start, end))
 
-    def allows(self, key: bytes, end: bytes) -> bool:
+    def allows_inverted_range(self, key: bytes, end: bytes) -> bool:
         """Whether etcd would find a permission that covers ``key`` while it searches the tree."""
-        ahead = [self._root]
-        while ahead:
-            node = ahead.pop()
+        stack = [self._root]
+        while stack:
+            node = stack.pop()
             if node is None:
                 continue
             # The next three cases are the same as in etcd's search, which assumes that the range is
             # not reversed.
             if not node.start or key < node.start:
-                ahead.append(node.children[LEFT])
+                stack.append(node.children[LEFT])
             elif node.end is None or key < node.end:
                 return True
             elif node.start < end:
-                ahead += node.children
+                stack += node.children
         return False
 
-    def _insert(self, node: _Node) -> None:
+    def _insert(self, node: _TreeNode) -> None:
         """Add ``node`` as a leaf of the search tree, then restore the rules for the colors."""
-        place, side = self._root, LEFT
-        while place is not None:
-            node.parent = place
-            side = LEFT if node.order < place.order else RIGHT
-            place = place.children[side]
+        current, side = self._root, LEFT
+        while current is not None:
+            node.parent = current
+            side = LEFT if node.sort_key < current.sort_key else RIGHT
+            current = current.children[side]
         if node.parent is None:
             self._root = node
         else:
             node.parent.children[side] = node
         # A new node is red, because a black one would add a black node to only one of the paths.
-        self._balance(node)
+        self._rebalance(node)
         assert self._root is not None
         self._root.is_red = False  # a black root breaks no rule, because it is on every path
 
-    def _balance(self, node: _Node) -> None:
+    def _rebalance(self, node: _TreeNode) -> None:
         """Restore the rule that no red node has a red child, which a new red ``node`` may violate.
 
         This is RB-INSERT-FIXUP in the book.
         """
         while node.parent is not None and node.parent.is_red:
             parent = node.parent
-            above = parent.parent
-            assert above is not None, "the root is black"
-            side = above.children.index(parent)
-            uncle = above.children[1 - side]
+            grandparent = parent.parent
+            assert grandparent is not None, "the root is black"
+            side = grandparent.children.index(parent)
+            uncle = grandparent.children[1 - side]
             # The parent and the uncle are red. Make both black and the grandparent red, and
             # continue from there.
             if uncle is not None and uncle.is_red:
                 parent.is_red = uncle.is_red = False
-                above.is_red = True
-                node = above
+                grandparent.is_red = True
+                node = grandparent
                 continue
             # First turn an inner grandchild into an outer one. The rotation of the grandparent then
             # moves it up.
@@ -101,11 +101,11 @@ class Backwards:
                 self._rotate(parent, side)
                 parent = node
             parent.is_red = False
-            above.is_red = True
-            self._rotate(above, 1 - side)
+            grandparent.is_red = True
+            self._rotate(grandparent, 1 - side)
             return
 
-    def _rotate(self, node: _Node, side: int) -> None:
+    def _rotate(self, node: _TreeNode, side: int) -> None:
         r"""Rotate the subtree under ``node`` toward ``side``, which preserves the order of its
         keys.
 
@@ -120,9 +120,9 @@ class Backwards:
         child = node.children[1 - side]
         assert child is not None
         # The keys of this subtree are between those of ``node`` and ``child``.
-        moved = node.children[1 - side] = child.children[side]
-        if moved is not None:
-            moved.parent = node
+        subtree = node.children[1 - side] = child.children[side]
+        if subtree is not None:
+            subtree.parent = node
         child.parent = node.parent
         if node.parent is None:
             self._root = child

@@ -4,31 +4,31 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.common.keyranges import KeyRanges
+from kvorum.common.keyranges import KeyRangeSet
 from kvorum.common.pb import authpb
-from kvorum.member.auth.backwards import Backwards, Interval
+from kvorum.member.auth.backwards import EtcdIntervalTree, Interval
 
-OPEN_END: Final = b"\0"
+OPEN_RANGE_END: Final = b"\0"
 """In requests and permissions, the end of a range without an upper limit."""
 
 
-class Grants:
+class PermittedKeyRanges:
     """The keys that a user can read, or those that it can write."""
 
     def __init__(self) -> None:
-        self.keys = KeyRanges()
-        self._given: list[Interval] = []
-        self._backwards: Backwards | None = None
+        self.keys = KeyRangeSet()
+        self._intervals: list[Interval] = []
+        self._interval_tree: EtcdIntervalTree | None = None
 
     def add(self, start: bytes, end: bytes | None) -> None:
         """Allow the keys from ``start`` up to, but not including, ``end`` (None: no upper
         limit)."""
-        self._given.append((start, end))
+        self._intervals.append((start, end))
         # Old versions of etcd allowed permissions without a key. They have no effect.
         if start:
             self.keys.add(start, end)
 
-    def cover(self, key: bytes, range_end: bytes) -> bool:
+    def covers(self, key: bytes, range_end: bytes) -> bool:
         """Whether all keys of a range are allowed.
 
         The range has the same form as in a request: if ``range_end`` is empty, it is a single key,
@@ -36,17 +36,17 @@ class Grants:
         """
         if not range_end:
             return key in self.keys
-        if range_end == OPEN_END:
+        if range_end == OPEN_RANGE_END:
             return self.keys.covers(key, None)
         if range_end >= key:
             return self.keys.covers(key, range_end)
         # Create the tree only when it is needed, because hardly any request has such a range.
-        if self._backwards is None:
-            self._backwards = Backwards(self._given)
-        return self._backwards.allows(key, range_end)
+        if self._interval_tree is None:
+            self._interval_tree = EtcdIntervalTree(self._intervals)
+        return self._interval_tree.allows_inverted_range(key, range_end)
 
 
-class Rights:
+class UserPermissions:
     """What a user can do with keys.
 
     If ``is_root`` is set, the user has the root role and can do everything.
@@ -54,19 +54,19 @@ class Rights:
 
     def __init__(self, *, is_root: bool) -> None:
         self.is_root = is_root
-        self.read = Grants()
-        self.write = Grants()
+        self.read = PermittedKeyRanges()
+        self.write = PermittedKeyRanges()
 
     def grant(self, permission: authpb.Permission) -> None:
         """Add a permission from a role."""
         start, end = permission.key, permission.range_end
         # A permission for a single key is a range that ends right after it.
-        stop = None if end == OPEN_END else end or start + b"\0"
+        stop = None if end == OPEN_RANGE_END else end or start + b"\0"
         if permission.permType in (authpb.Permission.READ, authpb.Permission.READWRITE):
             self.read.add(start, stop)
         if permission.permType in (authpb.Permission.WRITE, authpb.Permission.READWRITE):
             self.write.add(start, stop)
 
     def allows(self, key: bytes, range_end: bytes, *, write: bool) -> bool:
-        """Whether the user can write (or read) all keys of a range (see `Grants.cover`)."""
-        return self.is_root or (self.write if write else self.read).cover(key, range_end)
+        """Whether the user can write (or read) all keys of a range (see `PermittedKeyRanges.covers`)."""
+        return self.is_root or (self.write if write else self.read).covers(key, range_end)

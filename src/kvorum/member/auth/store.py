@@ -16,20 +16,20 @@ from kvorum.common import errors
 from kvorum.common.errors import Code, EtcdError
 from kvorum.common.pb import authpb
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.types import ANONYMOUS, NAMELESS, Buckets, Principal
-from kvorum.member.auth.rights import OPEN_END, Rights
+from kvorum.common.types import ANONYMOUS, UNAUTHENTICATED_PRINCIPAL, BucketStore, Principal
+from kvorum.member.auth.rights import OPEN_RANGE_END, UserPermissions
 
 ROOT: Final = "root"
 """The name of a user and of its role. Both are required while authentication is enabled."""
 
-_ENABLED: Final = b"authEnabled"
-_REVISION: Final = b"authRevision"
+_ENABLED_KEY: Final = b"authEnabled"
+_REVISION_KEY: Final = b"authRevision"
 _ROOT_PERMISSION: Final = authpb.Permission(
-    permType=authpb.Permission.READWRITE, key=b"", range_end=OPEN_END
+    permType=authpb.Permission.READWRITE, key=b"", range_end=OPEN_RANGE_END
 )
 
 
-class NoPasswordUser(
+class NoPasswordUserError(
     EtcdError,
     code=Code.UNKNOWN,
     message="auth: authentication failed, password was given for no password user",
@@ -44,7 +44,7 @@ class AuthStore:
     changed. ``enabled`` means that authentication is enabled. ``revision`` counts the changes.
     """
 
-    def __init__(self, backend: Buckets, hash_password: Callable[[str], bytes]) -> None:
+    def __init__(self, backend: BucketStore, hash_password: Callable[[str], bytes]) -> None:
         """``hash_password`` is for logs from etcd before 3.5, which contain passwords in clear
         text."""
         self.enabled = False
@@ -53,7 +53,7 @@ class AuthStore:
         self._hash_password = hash_password
         self._users: dict[str, authpb.User] = {}
         self._roles: dict[str, authpb.Role] = {}
-        self._rights: dict[str, Rights] = {}
+        self._permission_cache: dict[str, UserPermissions] = {}
         """The merged permissions of the users that have made a request since the last change."""
 
     def restore(self) -> None:
@@ -62,24 +62,24 @@ class AuthStore:
         A new backend gets its first auth revision.
         """
         backend = self._backend
-        self.enabled = backend.get("auth", _ENABLED) == b"\x01"
-        self.revision = int.from_bytes(backend.get("auth", _REVISION) or b"", "big")
+        self.enabled = backend.get("auth", _ENABLED_KEY) == b"\x01"
+        self.revision = int.from_bytes(backend.get("auth", _REVISION_KEY) or b"", "big")
         self._users = {
-            _text(key): authpb.User.FromString(value)
+            _decode_name(key): authpb.User.FromString(value)
             for key, value in backend.range("authUsers", b"", None)
         }
         self._roles = {
-            _text(key): authpb.Role.FromString(value)
+            _decode_name(key): authpb.Role.FromString(value)
             for key, value in backend.range("authRoles", b"", None)
         }
-        self._rights.clear()
+        self._permission_cache.clear()
         # As in etcd, a new store starts at revision 1.
         if not self.revision:
-            self._changed()
+            self._bump_revision()
 
     # Permissions
 
-    def rights_of(self, principal: Principal) -> Rights:
+    def get_user_permissions(self, principal: Principal) -> UserPermissions:
         """Return what a principal can do with keys.
 
         Raises:
@@ -88,21 +88,23 @@ class AuthStore:
             errors.PermissionDenied: there is no such user.
         """
         if principal.auth_revision < self.revision:
-            check_known(principal)
+            check_authenticated(principal)
             raise errors.AuthOldRevision if principal.auth_revision else errors.UserEmpty
-        return self._rights.get(principal.user) or self._merge(principal.user)
+        return self._permission_cache.get(principal.user) or self._merge_role_permissions(
+            principal.user
+        )
 
-    def _merge(self, name: str) -> Rights:
+    def _merge_role_permissions(self, name: str) -> UserPermissions:
         """Merge the permissions of all roles of a user, and cache them."""
         user = self._users.get(name)
         if user is None:
             raise errors.PermissionDenied
-        rights = self._rights[name] = Rights(is_root=ROOT in user.roles)
+        permissions = self._permission_cache[name] = UserPermissions(is_root=ROOT in user.roles)
         for role in user.roles:
             if role in self._roles:  # the root role may not exist
                 for permission in self._roles[role].keyPermission:
-                    rights.grant(permission)
-        return rights
+                    permissions.grant(permission)
+        return permissions
 
     def check_root(self, principal: Principal) -> None:
         """Raise an error unless the principal's user has the root role.
@@ -112,7 +114,7 @@ class AuthStore:
         errors.UserNotFound or errors.PermissionDenied.
         """
         if not principal.user:
-            check_known(principal)
+            check_authenticated(principal)
             raise errors.UserEmpty
         user = self._users.get(principal.user)
         if user is None:
@@ -129,11 +131,11 @@ class AuthStore:
         user = self._users.get(name)
         return user is not None and role in user.roles
 
-    def own_principal(self) -> Principal:
+    def get_internal_principal(self) -> Principal:
         """Return the principal for the member's own requests that require permissions."""
         return Principal(ROOT, self.revision) if self.enabled else ANONYMOUS
 
-    def password_of(self, name: str) -> bytes | None:
+    def get_password_hash(self, name: str) -> bytes | None:
         """Return the hash of a user's password, or None if the user does not exist or has no
         password."""
         user = self._users.get(name)
@@ -155,24 +157,24 @@ class AuthStore:
             raise errors.RootRoleNotExist
         # As in etcd, this does not change the auth revision; only `disable` does.
         self.enabled = True
-        self._backend.put("auth", _ENABLED, b"\x01")
+        self._backend.put("auth", _ENABLED_KEY, b"\x01")
 
     def disable(self) -> None:
         """Disable authentication, so that every client can do everything."""
         if self.enabled:
             self.enabled = False
-            self._backend.put("auth", _ENABLED, b"\x00")
-            self._changed()
+            self._backend.put("auth", _ENABLED_KEY, b"\x00")
+            self._bump_revision()
 
     # Users
 
-    def users(self) -> list[str]:
+    def list_users(self) -> list[str]:
         """Return the names of all users, sorted."""
         return sorted(self._users)
 
-    def roles_of(self, name: str) -> list[str]:
+    def get_user_roles(self, name: str) -> list[str]:
         """Return the roles of a user. Raises errors.UserNotFound."""
-        return list(self._user(name).roles)
+        return list(self._get_user(name).roles)
 
     def add_user(self, request: pb.AuthUserAddRequest) -> None:
         """Add a user. Raises errors.UserEmpty, errors.UserAlreadyExist or NoPasswordUser."""
@@ -183,10 +185,10 @@ class AuthStore:
             raise errors.UserAlreadyExist
         user = authpb.User(name=name.encode(), options=request.options)
         if not request.options.no_password:
-            user.password = self._password(request.password, request.hashedPassword)
+            user.password = self._resolve_password_hash(request.password, request.hashedPassword)
         # The hash must come from the log, because each member would compute a different one.
         self._put_user(name, user)
-        self._changed()
+        self._bump_revision()
 
     def delete_user(self, name: str) -> None:
         """Delete a user.
@@ -197,47 +199,47 @@ class AuthStore:
         if self.enabled and name == ROOT:
             raise errors.InvalidAuthMgmt
         # Raises an error if the user does not exist.
-        self._user(name)
+        self._get_user(name)
         del self._users[name]
         self._backend.delete("authUsers", name.encode())
-        self._changed()
+        self._bump_revision()
 
     def change_password(self, request: pb.AuthUserChangePasswordRequest) -> None:
         """Change the password of a user. Raises errors.UserNotFound or NoPasswordUser.
 
         A user that was added without a password does not get one.
         """
-        user = self._user(request.name)
+        user = self._get_user(request.name)
         if user.options.no_password:
             user.password = b""
         else:
-            user.password = self._password(request.password, request.hashedPassword)
+            user.password = self._resolve_password_hash(request.password, request.hashedPassword)
         self._put_user(request.name, user)
-        self._changed()
+        self._bump_revision()
 
-    def _password(self, clear: str, hashed: str) -> bytes:
+    def _resolve_password_hash(self, plaintext: str, hashed: str) -> bytes:
         """Return the hash to store for a password, which is passed either in clear text or as a
         base64 hash."""
-        if clear and not hashed:  # from the log of etcd before 3.5
-            return self._hash_password(clear)
+        if plaintext and not hashed:  # from the log of etcd before 3.5
+            return self._hash_password(plaintext)
         try:
             return base64.b64decode(hashed.replace("\n", "").replace("\r", ""), validate=True)
         except ValueError:
-            raise NoPasswordUser from None
+            raise NoPasswordUserError from None
 
     def grant_role(self, name: str, role: str) -> bool:
         """Grant a role to a user. Return false if the user already had it.
 
         The root role does not have to exist. Raises errors.UserNotFound or errors.RoleNotFound.
         """
-        user = self._user(name)
+        user = self._get_user(name)
         if role != ROOT and role not in self._roles:
             raise errors.RoleNotFound
         if role in user.roles:
             return False
         # Sort the roles like etcd, because the records of all members must be identical.
         self._set_roles(name, sorted([*user.roles, role]))
-        self._changed()
+        self._bump_revision()
         return True
 
     def revoke_role(self, name: str, role: str) -> None:
@@ -248,13 +250,13 @@ class AuthStore:
         """
         if self.enabled and name == role == ROOT:
             raise errors.InvalidAuthMgmt
-        user = self._user(name)
+        user = self._get_user(name)
         if role not in user.roles:
             raise errors.RoleNotGranted
         self._set_roles(name, [other for other in user.roles if other != role])
-        self._changed()
+        self._bump_revision()
 
-    def _user(self, name: str) -> authpb.User:
+    def _get_user(self, name: str) -> authpb.User:
         """Return the user with this name. Raises errors.UserNotFound."""
         user = self._users.get(name)
         if user is None:
@@ -272,13 +274,13 @@ class AuthStore:
 
     # Roles
 
-    def roles(self) -> list[str]:
+    def list_roles(self) -> list[str]:
         """Return the names of all roles, sorted."""
         return sorted(self._roles)
 
-    def permissions_of(self, name: str) -> list[authpb.Permission]:
+    def get_role_permissions(self, name: str) -> list[authpb.Permission]:
         """Return the permissions of a role. Raises errors.RoleNotFound."""
-        role = self._role(name)
+        role = self._get_role(name)
         return [_ROOT_PERMISSION] if name == ROOT else list(role.keyPermission)
 
     def add_role(self, name: str) -> None:
@@ -297,14 +299,14 @@ class AuthStore:
         """
         if self.enabled and name == ROOT:
             raise errors.InvalidAuthMgmt
-        self._role(name)
+        self._get_role(name)
         del self._roles[name]
         self._backend.delete("authRoles", name.encode())
         # As in etcd, if the role is added again later, its former users do not have it.
         for user, record in self._users.items():
             if name in record.roles:
                 self._set_roles(user, [other for other in record.roles if other != name])
-        self._changed()
+        self._bump_revision()
 
     def grant_permission(self, name: str, permission: authpb.Permission) -> None:
         """Grant a permission to a role, or change the type of its permission for the same range.
@@ -313,14 +315,14 @@ class AuthStore:
         end is not after the key.
         """
         key, end = permission.key, permission.range_end
-        if not key or (end and end != OPEN_END and end <= key):
+        if not key or (end and end != OPEN_RANGE_END and end <= key):
             raise errors.InvalidAuthMgmt
-        granted = list(self._role(name).keyPermission)
+        granted = list(self._get_role(name).keyPermission)
         # As in etcd, this compares only the first permission with this key. A permission with a
         # different end is added separately.
-        place = next((at for at, other in enumerate(granted) if other.key >= key), len(granted))
-        if place < len(granted) and (granted[place].key, granted[place].range_end) == (key, end):
-            granted[place].permType = permission.permType
+        index = next((i for i, other in enumerate(granted) if other.key >= key), len(granted))
+        if index < len(granted) and (granted[index].key, granted[index].range_end) == (key, end):
+            granted[index].permType = permission.permType
         else:
             granted.append(permission)
             granted.sort(key=lambda other: other.key)
@@ -331,13 +333,13 @@ class AuthStore:
 
         Raises errors.RoleNotFound or errors.PermissionNotGranted.
         """
-        granted = self._role(name).keyPermission
-        kept = [other for other in granted if (other.key, other.range_end) != (key, range_end)]
-        if len(kept) == len(granted):
+        granted = self._get_role(name).keyPermission
+        remaining = [other for other in granted if (other.key, other.range_end) != (key, range_end)]
+        if len(remaining) == len(granted):
             raise errors.PermissionNotGranted
-        self._put_role(name, authpb.Role(name=name.encode(), keyPermission=kept))
+        self._put_role(name, authpb.Role(name=name.encode(), keyPermission=remaining))
 
-    def _role(self, name: str) -> authpb.Role:
+    def _get_role(self, name: str) -> authpb.Role:
         """Return the role with this name. Raises errors.RoleNotFound."""
         role = self._roles.get(name)
         if role is None:
@@ -347,20 +349,22 @@ class AuthStore:
     def _put_role(self, name: str, role: authpb.Role) -> None:
         self._roles[name] = role
         self._backend.put("authRoles", name.encode(), role.SerializeToString())
-        self._changed()
+        self._bump_revision()
 
-    def _changed(self) -> None:
+    def _bump_revision(self) -> None:
         """Count a change, and clear everything that was derived from the previous state."""
         self.revision += 1
-        self._rights.clear()
-        self._backend.put("auth", _REVISION, self.revision.to_bytes(8, "big"))
+        self._permission_cache.clear()
+        self._backend.put("auth", _REVISION_KEY, self.revision.to_bytes(8, "big"))
 
 
-def check_known(principal: Principal) -> None:
+def check_authenticated(principal: Principal) -> None:
     """Raise errors.UserEmpty or errors.InvalidAuthToken if the client was not identified."""
     if principal.auth_revision < 0:
-        raise errors.UserEmpty if principal == NAMELESS else errors.InvalidAuthToken
+        raise (
+            errors.UserEmpty if principal == UNAUTHENTICATED_PRINCIPAL else errors.InvalidAuthToken
+        )
 
 
-def _text(key: bytes) -> str:
+def _decode_name(key: bytes) -> str:
     return key.decode(errors="replace")

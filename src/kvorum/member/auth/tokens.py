@@ -9,28 +9,28 @@ from typing import Final, Protocol
 
 from kvorum.common.types import Index, Principal
 
-LETTERS: Final = string.ascii_letters
-PREFIX_SIZE: Final = 16
+PREFIX_ALPHABET: Final = string.ascii_letters
+PREFIX_LENGTH: Final = 16
 MAX_TOKENS: Final = 1_000_000
 """The maximum number of simple tokens.
 
 If there are more, the one that has not been used for the longest time is dropped.
 """
 
-_SIMPLE: Final = re.compile(r"[^.]*\.(\d{1,20})", re.ASCII)
-_TOO_LARGE: Final = 1 << 64
+_SIMPLE_TOKEN_PATTERN: Final = re.compile(r"[^.]*\.(\d{1,20})", re.ASCII)
+_INDEX_LIMIT: Final = 1 << 64
 
 
-class Tokens(Protocol):
+class TokenProvider(Protocol):
     """A kind of token. All times must come from one clock.
 
     For JSON web tokens, they are in seconds since 1970.
     """
 
-    def needs(self, token: str) -> Index:
+    def required_index(self, token: str) -> Index:
         """Return the index of the log entry that must be applied before this token can be known."""
 
-    def find(self, token: str, revision: int, now: float) -> Principal | None:
+    def find_principal(self, token: str, revision: int, now: float) -> Principal | None:
         """Return the user of a token at the auth revision ``revision``, or None if it is not
         valid."""
 
@@ -47,14 +47,14 @@ class Tokens(Protocol):
         Returns "" if `assign` has created one.
         """
 
-    def expire(self, now: float) -> None:
+    def remove_expired(self, now: float) -> None:
         """Remove expired tokens."""
 
-    def forget(self, user: str | None = None) -> None:
+    def invalidate(self, user: str | None = None) -> None:
         """Invalidate the tokens of a user, or all tokens."""
 
 
-class SimpleTokens:
+class SimpleTokenProvider:
     """Random tokens that every member stores, because they are distributed through the log.
 
     They are lost when the member restarts, and expire when they have not been used for ``ttl``
@@ -65,48 +65,48 @@ class SimpleTokens:
 
     def __init__(self, ttl: float) -> None:
         self._ttl = ttl
-        self._known: dict[str, tuple[str, float]] = {}
+        self._tokens: dict[str, tuple[str, float]] = {}
         """The user and the last use of each token, starting with the one that has not been used for
         longest."""
 
-    def needs(self, token: str) -> Index:
+    def required_index(self, token: str) -> Index:
         # The token contains the index of the entry before the login, which is the next one.
-        found = _SIMPLE.fullmatch(token)
-        index = int(found[1]) if found else _TOO_LARGE
-        return Index(index + 1 if index < _TOO_LARGE else 0)
+        match = _SIMPLE_TOKEN_PATTERN.fullmatch(token)
+        index = int(match[1]) if match else _INDEX_LIMIT
+        return Index(index + 1 if index < _INDEX_LIMIT else 0)
 
-    def find(self, token: str, revision: int, now: float) -> Principal | None:
-        user, used = self._known.pop(token, ("", 0.0))
-        if not user or now - used > self._ttl:
+    def find_principal(self, token: str, revision: int, now: float) -> Principal | None:
+        user, last_used = self._tokens.pop(token, ("", 0.0))
+        if not user or now - last_used > self._ttl:
             return None
         # Remove the token and add it again, to make it the last one in the dict.
-        self._known[token] = user, now
+        self._tokens[token] = user, now
         return Principal(user, revision)
 
     def assign(self, user: str, prefix: str, index: Index, now: float) -> str:
         token = f"{prefix}.{index}"
-        # The first one in the dict has not been used for the longest time: see `find`.
-        if len(self._known) >= MAX_TOKENS:
-            del self._known[next(iter(self._known))]
-        self._known[token] = user, now
+        # The first one in the dict has not been used for the longest time: see `find_principal`.
+        if len(self._tokens) >= MAX_TOKENS:
+            del self._tokens[next(iter(self._tokens))]
+        self._tokens[token] = user, now
         return token
 
     def sign(self, user: str, revision: int, now: float) -> str:
         return ""
 
-    def expire(self, now: float) -> None:
+    def remove_expired(self, now: float) -> None:
         # The tokens are sorted by their last use, so stop at the first one that is still valid.
-        while self._known:
-            token, (_, used) = next(iter(self._known.items()))
-            if now - used <= self._ttl:
+        while self._tokens:
+            token, (_, last_used) = next(iter(self._tokens.items()))
+            if now - last_used <= self._ttl:
                 return
-            del self._known[token]
+            del self._tokens[token]
 
-    def forget(self, user: str | None = None) -> None:
-        kept = {} if user is None else {t: e for t, e in self._known.items() if e[0] != user}
-        self._known = kept
+    def invalidate(self, user: str | None = None) -> None:
+        remaining = {} if user is None else {t: e for t, e in self._tokens.items() if e[0] != user}
+        self._tokens = remaining
 
 
-def new_prefix(choose: Callable[[Sequence[str]], str]) -> str:
+def generate_token_prefix(choose: Callable[[Sequence[str]], str]) -> str:
     """Return the random part of a simple token. ``choose`` selects one of the given letters."""
-    return "".join(choose(LETTERS) for _ in range(PREFIX_SIZE))
+    return "".join(choose(PREFIX_ALPHABET) for _ in range(PREFIX_LENGTH))

@@ -7,46 +7,52 @@ Start reading with ``bucket.py`` (how keys are stored), then ``database.py`` (ho
 and written), ``layers.py``, ``committer.py`` and ``backend.py``.
 """
 
-from kvorum.member.backend.aside import Aside
-from kvorum.member.backend.backend import FILE_NAME, INDEX_NAME, Backend
-from kvorum.member.backend.bucket import KEY_LIMIT, Bucket
-from kvorum.member.backend.derived import Columns, DerivedFile, Paced, Tables, cut
+from kvorum.member.backend.aside import IndexSubprocess
+from kvorum.member.backend.backend import DB_FILE_NAME, INDEX_FILE_NAME, Backend
+from kvorum.member.backend.bucket import LMDB_MAX_KEY_BYTES, Bucket
+from kvorum.member.backend.derived import (
+    DerivedIndexFile,
+    IndexTransaction,
+    KeyValueColumns,
+    Throttle,
+    split_into_chunks,
+)
 from kvorum.member.backend.errors import (
     BackendError,
     CommitError,
-    CorruptError,
-    CorruptRecord,
-    DamagedFile,
+    CorruptDatabaseError,
+    CorruptIndexFileError,
+    CorruptRecordError,
+    DatabaseLockedError,
+    DatabaseOpenError,
     DefragError,
-    LockedError,
-    OpenError,
-    ViewLostError,
+    ViewClosedError,
 )
-from kvorum.member.backend.sorted_revisions import RevisionReader, SortedRevisions
+from kvorum.member.backend.sorted_revisions import SortedRevisionReader, SortedRevisions
 from kvorum.member.backend.view import ReadView
 
 __all__ = [
-    "FILE_NAME",
-    "INDEX_NAME",
-    "KEY_LIMIT",
-    "Aside",
+    "DB_FILE_NAME",
+    "INDEX_FILE_NAME",
+    "LMDB_MAX_KEY_BYTES",
     "Backend",
     "BackendError",
     "Bucket",
-    "Columns",
     "CommitError",
-    "CorruptError",
-    "CorruptRecord",
-    "DamagedFile",
+    "CorruptDatabaseError",
+    "CorruptIndexFileError",
+    "CorruptRecordError",
+    "DatabaseLockedError",
+    "DatabaseOpenError",
     "DefragError",
-    "DerivedFile",
-    "LockedError",
-    "OpenError",
-    "Paced",
+    "DerivedIndexFile",
+    "IndexSubprocess",
+    "IndexTransaction",
+    "KeyValueColumns",
     "ReadView",
-    "RevisionReader",
+    "SortedRevisionReader",
     "SortedRevisions",
-    "Tables",
-    "ViewLostError",
-    "cut",
+    "Throttle",
+    "ViewClosedError",
+    "split_into_chunks",
 ]

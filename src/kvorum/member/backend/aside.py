@@ -18,68 +18,68 @@ from importlib import import_module
 from pathlib import Path
 from typing import IO, Any, Final
 
-from kvorum.common.helpers import Helper
-from kvorum.member.backend.derived import DerivedFile, new_id
+from kvorum.common.helpers import WorkerProcess
+from kvorum.member.backend.derived import DerivedIndexFile, generate_random_id
 
 NICENESS: Final = 5
 """Gives priority to the member's own process."""
-_FORM: Final = 2
+_MARSHAL_VERSION: Final = 2
 """The version of marshal's format that has no references, which takes half the time."""
-_LENGTH: Final = 8
+_LENGTH_PREFIX_BYTES: Final = 8
 """The size of the length before each message, in bytes."""
 
 
-class Aside:
+class IndexSubprocess:
     """The other process. It is started when needed, and must be used by only one thread at a time.
 
     ``token`` is a random ID.
     """
 
     def __init__(self, path: Path, module: str) -> None:
-        self.token = new_id()
+        self.token = generate_random_id()
         self._path = path
         self._module = module
-        self._helper: Helper | None = None
+        self._process: WorkerProcess | None = None
 
-    def ask(self, *request: Any) -> Any:
+    def send_request(self, *request: Any) -> Any:
         """Send a request, and return the response. Both consist of Python's built-in types.
 
         Raises OSError if the process cannot be started, has exited or hangs. In this case, the
         request may or may not have been completed.
         """
-        helper = self._helper
-        if helper is None:
-            helper = self._helper = Helper(__name__, str(self._path), self._module)
+        process = self._process
+        if process is None:
+            process = self._process = WorkerProcess(__name__, str(self._path), self._module)
         try:
-            helper.write(_encoded(request))
-            answer = _received(helper.output)
-            if answer is None:
+            process.write(_encode_message(request))
+            response = _read_message(process.output)
+            if response is None:
                 raise BrokenPipeError(f"the process that updates {self._path} has exited")
         except OSError:
             self.close()
             raise
-        return answer[0]
+        return response[0]
 
     def kill(self) -> None:
         """Kill the process. A thread that waits for its response gets an error."""
-        if self._helper is not None:
-            self._helper.kill()
+        if self._process is not None:
+            self._process.kill()
 
     def close(self) -> None:
         """Stop the process until it is needed again."""
-        helper, self._helper = self._helper, None
-        if helper is not None:
-            helper.close()
+        process, self._process = self._process, None
+        if process is not None:
+            process.close()
 
 
-def _encoded(message: Any) -> bytes:
-    data = marshal.dumps(message, _FORM)
-    return len(data).to_bytes(_LENGTH, "little") + data
+def _encode_message(message: Any) -> bytes:
+    data = marshal.dumps(message, _MARSHAL_VERSION)
+    return len(data).to_bytes(_LENGTH_PREFIX_BYTES, "little") + data
 
 
-def _received(source: IO[bytes]) -> Any:
+def _read_message(source: IO[bytes]) -> Any:
     """Return the next message, or None at the end."""
-    size = int.from_bytes(source.read(_LENGTH), "little")
+    size = int.from_bytes(source.read(_LENGTH_PREFIX_BYTES), "little")
     data = source.read(size)
     return marshal.loads(data) if size and len(data) == size else None
 
@@ -91,9 +91,9 @@ def main(path: str, module: str) -> None:
     """
     os.nice(NICENESS)
     gc.disable()  # it would check thousands of rows again and again without finding a cycle
-    answer = import_module(module).worker(DerivedFile(Path(path), None, lambda damage: None))
-    while request := _received(sys.stdin.buffer):
-        sys.stdout.buffer.write(_encoded((answer(*request),)))
+    handler = import_module(module).worker(DerivedIndexFile(Path(path), None, lambda error: None))
+    while request := _read_message(sys.stdin.buffer):
+        sys.stdout.buffer.write(_encode_message((handler(*request),)))
         sys.stdout.buffer.flush()
 
 

@@ -20,12 +20,12 @@ from enum import StrEnum
 from itertools import groupby
 from typing import Final
 
-from kvorum.common.types import Item
-from kvorum.member.backend.errors import CorruptError
+from kvorum.common.types import KeyValuePair
+from kvorum.member.backend.errors import CorruptDatabaseError
 
-KEY_LIMIT: Final = 511
+LMDB_MAX_KEY_BYTES: Final = 511
 """The length of LMDB's longest key. The tests compare it with the library's value."""
-PREFIX: Final = KEY_LIMIT - 32
+LONG_KEY_PREFIX_BYTES: Final = LMDB_MAX_KEY_BYTES - 32
 """How many bytes of a long key are stored unchanged, before the 32 bytes of its SHA-256."""
 
 
@@ -45,59 +45,63 @@ class Bucket(StrEnum):
     AUTH_ROLES = "authRoles"
 
 
-INDEX_OWNER: Final = b"kvorumIndexOwner"
+INDEX_OWNER_KEY: Final = b"kvorumIndexOwner"
 """The key in bucket ``meta`` that identifies the index file of the database."""
-PENDING_MEMBER: Final = b"kvorumPendingMember"
-"""The key in bucket ``meta`` for `RaftCluster.pending`."""
-RECORD_SUM: Final = b"kvorumRecordSum"
+PENDING_MEMBER_KEY: Final = b"kvorumPendingMember"
+"""The key in bucket ``meta`` for `RaftCluster.pending_replacement`."""
+RECORD_CHECKSUM_KEY: Final = b"kvorumRecordSum"
 """The key in bucket ``meta`` for the sum by which members compare the records they have written."""
-HISTORY: Final = b"kvorumHistory"
+HISTORY_ID_KEY: Final = b"kvorumHistory"
 """The key in bucket ``meta`` that tells the histories before and after a restore apart."""
-KVORUM_KEYS: Final = (HISTORY, INDEX_OWNER, PENDING_MEMBER, RECORD_SUM)
+KVORUM_META_KEYS: Final = (HISTORY_ID_KEY, INDEX_OWNER_KEY, PENDING_MEMBER_KEY, RECORD_CHECKSUM_KEY)
 """The only keys that etcd's buckets do not have. They are excluded from hashes, and from files for
 etcd."""
 
 
-def etcds_items(bucket: str, chunks: Iterable[list[Item]]) -> Iterable[list[Item]]:
-    """Return the items of a bucket without `KVORUM_KEYS`."""
+def exclude_kvorum_keys(
+    bucket: str, chunks: Iterable[list[KeyValuePair]]
+) -> Iterable[list[KeyValuePair]]:
+    """Return the items of a bucket without `KVORUM_META_KEYS`."""
     if bucket != Bucket.META:
         return chunks
-    return ([item for item in chunk if item[0] not in KVORUM_KEYS] for chunk in chunks)
+    return ([item for item in chunk if item[0] not in KVORUM_META_KEYS] for chunk in chunks)
 
 
-def stored_key(key: bytes) -> bytes:
+def encode_lmdb_key(key: bytes) -> bytes:
     """Return the LMDB key under which `key` is stored."""
-    if len(key) < KEY_LIMIT:
+    if len(key) < LMDB_MAX_KEY_BYTES:
         return key
-    return key[:PREFIX] + hashlib.sha256(key).digest()
+    return key[:LONG_KEY_PREFIX_BYTES] + hashlib.sha256(key).digest()
 
 
-def stored_item(key: bytes, value: bytes) -> Item:
+def encode_lmdb_item(key: bytes, value: bytes) -> KeyValuePair:
     """Return the LMDB key and value that represent the pair (`key`, `value`)."""
-    if len(key) < KEY_LIMIT:
+    if len(key) < LMDB_MAX_KEY_BYTES:
         return key, value
-    return stored_key(key), len(key).to_bytes(4, "big") + key + value
+    return encode_lmdb_key(key), len(key).to_bytes(4, "big") + key + value
 
 
-def loaded_item(stored: bytes, value: bytes) -> Item:
-    """Return the pair that is stored under an LMDB key. This is the inverse of `stored_item`.
+def decode_lmdb_item(lmdb_key: bytes, value: bytes) -> KeyValuePair:
+    """Return the pair that is stored under an LMDB key. This is the inverse of `encode_lmdb_item`.
 
     Raises CorruptError if the record does not belong to that key.
     """
-    if len(stored) < KEY_LIMIT:
-        return stored, value
+    if len(lmdb_key) < LMDB_MAX_KEY_BYTES:
+        return lmdb_key, value
     end = 4 + int.from_bytes(value[:4], "big")
     key = value[4:end]
-    if end != 4 + len(key) or len(key) < KEY_LIMIT or stored_key(key) != stored:
-        raise CorruptError(f"the record of a long key does not match its position: {stored!r}")
+    if end != 4 + len(key) or len(key) < LMDB_MAX_KEY_BYTES or encode_lmdb_key(key) != lmdb_key:
+        raise CorruptDatabaseError(
+            f"the record of a long key does not match its position: {lmdb_key!r}"
+        )
     return key, value[end:]
 
 
-def loaded_items(items: Iterable[Item]) -> Iterator[Item]:
+def decode_lmdb_items(items: Iterable[KeyValuePair]) -> Iterator[KeyValuePair]:
     """Iterate over the pairs that are stored as ``items``, in the order of their original keys."""
-    for _, group in groupby(items, key=lambda item: item[0][:PREFIX]):
+    for _, group in groupby(items, key=lambda item: item[0][:LONG_KEY_PREFIX_BYTES]):
         first = next(group)
-        if len(first[0]) < PREFIX:
+        if len(first[0]) < LONG_KEY_PREFIX_BYTES:
             yield first
         else:
-            yield from sorted(loaded_item(*item) for item in (first, *group))
+            yield from sorted(decode_lmdb_item(*item) for item in (first, *group))

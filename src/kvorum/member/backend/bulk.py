@@ -10,19 +10,19 @@ from typing import Final
 import lmdb
 
 from kvorum.common.directories import fsync_directory
-from kvorum.common.types import Item
+from kvorum.common.types import KeyValuePair
 from kvorum.member.backend.bucket import Bucket
 from kvorum.member.backend.database import LOCK_SUFFIX, Database
 from kvorum.member.backend.errors import CommitError
 
 BATCH_BYTES: Final = 1 << 20
 """How many bytes one transaction writes. They are in memory until the transaction is committed."""
-_OP_COST: Final = 64
+_ITEM_OVERHEAD_BYTES: Final = 64
 """The number of bytes counted for each item in addition to its value."""
 
-BucketItems = tuple[Bucket, list[Item]]
+BucketItems = tuple[Bucket, list[KeyValuePair]]
 
-_value_of: Final = itemgetter(1)
+_get_value: Final = itemgetter(1)
 
 
 def write_database(path: Path, batches: Iterable[BucketItems]) -> None:
@@ -41,7 +41,7 @@ def write_database(path: Path, batches: Iterable[BucketItems]) -> None:
         # Sync the file only once, at the end, because an incomplete file is useless.
         database = Database(path, synced=False)
         try:
-            _fill(database, batches)
+            _write_batches(database, batches)
             database.sync()
         except lmdb.Error as error:
             raise CommitError(f"cannot write the database {path}: {error}") from error
@@ -55,14 +55,14 @@ def write_database(path: Path, batches: Iterable[BucketItems]) -> None:
         raise
 
 
-def _fill(database: Database, batches: Iterable[BucketItems]) -> None:
+def _write_batches(database: Database, batches: Iterable[BucketItems]) -> None:
     """Write the items in transactions of about `BATCH_BYTES`."""
-    pending: dict[Bucket, list[Item]] = {}
+    pending: dict[Bucket, list[KeyValuePair]] = {}
     size = 0
     for bucket, items in batches:
         pending.setdefault(bucket, []).extend(items)
-        size += sum(map(len, map(_value_of, items))) + _OP_COST * len(items)
+        size += sum(map(len, map(_get_value, items))) + _ITEM_OVERHEAD_BYTES * len(items)
         if size >= BATCH_BYTES:
-            database.write_growing(database.append, pending.items())
+            database.write_with_map_growth(database.append, pending.items())
             pending, size = {}, 0
-    database.write_growing(database.append, pending.items())
+    database.write_with_map_growth(database.append, pending.items())

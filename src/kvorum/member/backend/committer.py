@@ -19,17 +19,27 @@ import lmdb
 
 from kvorum.common import failpoint
 from kvorum.member.backend.bucket import Bucket
-from kvorum.member.backend.database import DAMAGED, BucketWrites, Database, Sizes
-from kvorum.member.backend.errors import BackendError, CommitError, CorruptError, DamagedCommit
-from kvorum.member.backend.worker import Worker
+from kvorum.member.backend.database import (
+    LMDB_CORRUPTION_ERRORS,
+    BucketWrites,
+    Database,
+    DatabaseSizes,
+)
+from kvorum.member.backend.errors import (
+    BackendError,
+    CommitCorruptionError,
+    CommitError,
+    CorruptDatabaseError,
+)
+from kvorum.member.backend.worker import CommitThread
 
 if TYPE_CHECKING:
     from kvorum.member.backend.backend import Backend
 
-Batches = list[tuple[Bucket, BucketWrites]]
+CommitBatches = list[tuple[Bucket, BucketWrites]]
 """The content of one commit: the changes of each bucket that has any."""
 
-FULL: Final = 1 << 20
+MIN_FREE_DISK_BYTES: Final = 1 << 20
 """The disk counts as full if it has fewer free bytes than this, because a commit needs several
 pages at once."""
 
@@ -42,7 +52,7 @@ class Committer:
 
     def __init__(
         self,
-        source: Backend,
+        backend: Backend,
         loop: asyncio.AbstractEventLoop | None,
         *,
         interval: float,
@@ -50,54 +60,58 @@ class Committer:
     ) -> None:
         self.limit = limit
         self.failure: CommitError | None = None
-        self._source = source
+        self._backend = backend
         self._loop = loop
         self._interval = interval
-        self._worker: Worker[Sizes] | None = None
+        self._worker: CommitThread[DatabaseSizes] | None = None
         if loop is not None:
-            self._worker = Worker("kvorum-commit", loop, self._done)
+            self._worker = CommitThread("kvorum-commit", loop, self._on_write_done)
         self._timer: asyncio.TimerHandle | None = None
-        self._scheduled = False  # `_on_soon` will be called in the next iteration of the event loop
-        self._busy = False  # a commit is running: `_batches` are being written
-        self._held = False  # between `hold` and `release`, when no commit can start
-        self._again = False  # a commit was requested while none could start, so it comes next
-        self._idle: asyncio.Future[None] | None = None  # `hold` waits for the running commit
-        self._batches: Batches = []
-        self._started = 0.0
-        self._waiting: list[asyncio.Future[None]] = []
+        self._scheduled = (
+            False  # `_on_commit_soon` will be called in the next iteration of the event loop
+        )
+        self._committing = False  # a commit is running: `_batches` are being written
+        self._paused = False  # between `pause` and `resume`, when no commit can start
+        self._commit_requested = (
+            False  # a commit was requested while none could start, so it comes next
+        )
+        self._idle: asyncio.Future[None] | None = None  # `pause` waits for the running commit
+        self._batches: CommitBatches = []
+        self._started_at = 0.0
+        self._waiters: list[asyncio.Future[None]] = []
         """The callers that wait for the running commit."""
-        self._next_waiting: list[asyncio.Future[None]] = []
+        self._next_waiters: list[asyncio.Future[None]] = []
         """The callers that arrived after that commit had started.
 
         Their writes are in the next one.
         """
 
-    def arm(self, pending: int) -> None:
+    def schedule_commit(self, pending: int) -> None:
         """Make sure that `pending` operations will be committed.
 
         If they have reached the limit, this happens in the next iteration of the event loop, and
         otherwise within the interval.
         """
         if pending >= self.limit:
-            self.soon()
+            self.commit_soon()
         elif self._timer is None and self._loop is not None:
             # All writes of an interval share one timer.
             self._timer = self._loop.call_later(self._interval, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
-        self._start()
+        self._start_commit()
 
-    def soon(self) -> None:
+    def commit_soon(self) -> None:
         """Commit in the next iteration of the event loop, after all callbacks that are ready
         now."""
         if not self._scheduled and self._loop is not None:
             self._scheduled = True
-            self._loop.call_soon(self._on_soon)
+            self._loop.call_soon(self._on_commit_soon)
 
-    def _on_soon(self) -> None:
+    def _on_commit_soon(self) -> None:
         self._scheduled = False
-        self._start()
+        self._start_commit()
 
     async def commit(self) -> None:
         """Wait until everything written before this call is on disk.
@@ -105,22 +119,22 @@ class Committer:
         Raises CommitError if this commit or an earlier one failed, and BackendError if there is no
         event loop or the backend is closed.
         """
-        self._raise_failure()
+        self._raise_if_failed()
         if self._loop is None or self._worker is None:
-            raise BackendError(f"there are no background commits to {self._source.database.path}")
+            raise BackendError(f"there are no background commits to {self._backend.database.path}")
         future: asyncio.Future[None] = self._loop.create_future()
         # A commit that is already running lacks the caller's last writes, so wait for the next one.
-        self._next_waiting.append(future)
-        self._start()
+        self._next_waiters.append(future)
+        self._start_commit()
         await future
 
-    async def until_committed(self) -> None:
+    async def wait_until_committed(self) -> None:
         """Like `commit`, but without starting a commit earlier than usual."""
-        self._raise_failure()
+        self._raise_if_failed()
         assert self._loop is not None, "there are no background commits"
-        if self._busy or self._source.pending_ops:
+        if self._committing or self._backend.pending_ops:
             future: asyncio.Future[None] = self._loop.create_future()
-            (self._next_waiting if self._source.pending_ops else self._waiting).append(future)
+            (self._next_waiters if self._backend.pending_ops else self._waiters).append(future)
             await future
 
     def commit_now(self) -> None:
@@ -128,136 +142,144 @@ class Committer:
 
         This works without an event loop, or after `stop`.
         """
-        assert not self._busy, "a commit is under way in the thread"
-        # If the map were full, `_done` would pass the batches of this commit to the worker.
+        assert not self._committing, "a commit is under way in the thread"
+        # If the map were full, `_on_write_done` would pass the batches of this commit to the worker.
         assert self._worker is None, "there is a thread for commits"
-        self._raise_failure()
-        self._take()
+        self._raise_if_failed()
+        self._take_pending_writes()
         # While the backend is being closed, callers may still be waiting for a commit. This one is
         # theirs.
-        self._waiting += self._next_waiting
-        self._next_waiting = []
+        self._waiters += self._next_waiters
+        self._next_waiters = []
         if self._batches:
-            self._busy = True
-            # If the map is full, `_done` only enlarges it, and the same batches are tried again.
-            while self._busy:
-                self._done(self._try())
-        self._answer(None)
+            self._committing = True
+            # If the map is full, `_on_write_done` only enlarges it, and the same batches are tried again.
+            while self._committing:
+                self._on_write_done(self._try_write())
+        self._wake_waiters(None)
         if self.failure is not None:
             raise self.failure
 
-    def _raise_failure(self) -> None:
+    def _raise_if_failed(self) -> None:
         if self.failure is not None:
             raise self.failure
 
-    def _try(self) -> Sizes | BaseException:
-        """Write the batches in this thread, and return the result for `_done`."""
+    def _try_write(self) -> DatabaseSizes | BaseException:
+        """Write the batches in this thread, and return the result for `_on_write_done`."""
         try:
-            return self._job()()
+            return self._make_write_job()()
         except Exception as error:
             return error
 
-    async def hold(self) -> None:
-        """Block new commits until `release` is called, and wait for any commit in progress to
+    async def pause(self) -> None:
+        """Block new commits until `resume` is called, and wait for any commit in progress to
         finish.
 
-        Raises CommitError if a commit failed. In this case, do not call `release`.
+        Raises CommitError if a commit failed. In this case, do not call `resume`.
         """
         assert self._loop is not None
-        assert not self._held, "commits are held already"
-        self._held = True
+        assert not self._paused, "commits are held already"
+        self._paused = True
         try:
-            # After this commit, no other one can start, because `_held` is already set.
-            if self._busy:
+            # After this commit, no other one can start, because `_paused` is already set.
+            if self._committing:
                 self._idle = self._loop.create_future()
                 await self._idle
-            self._raise_failure()
+            self._raise_if_failed()
         except BaseException:
-            self.release()
+            self.resume()
             raise
 
-    def release(self) -> None:
-        """Allow new commits after `hold`."""
-        assert self._held, "commits were not held"
-        self._held = False
-        if self._again and not self._busy:
-            self._start()
+    def resume(self) -> None:
+        """Allow new commits after `pause`."""
+        assert self._paused, "commits were not held"
+        self._paused = False
+        if self._commit_requested and not self._committing:
+            self._start_commit()
 
-    def _start(self) -> None:
+    def _start_commit(self) -> None:
         """Start a commit. If that is not possible now, remember to do it later."""
-        # `_done` or `release` will start the commit that was requested now.
-        self._again = self._busy or self._held
-        if self._again or self.failure is not None or self._worker is None:
+        # `_on_write_done` or `resume` will start the commit that was requested now.
+        self._commit_requested = self._committing or self._paused
+        if self._commit_requested or self.failure is not None or self._worker is None:
             return
-        self._take()
-        self._waiting, self._next_waiting = self._next_waiting, []
+        self._take_pending_writes()
+        self._waiters, self._next_waiters = self._next_waiters, []
         if self._batches:
-            self._busy = True
-            self._submit(self._worker)
+            self._committing = True
+            self._submit_write(self._worker)
         else:
-            self._answer(None)
+            self._wake_waiters(None)
 
-    def _take(self) -> None:
+    def _take_pending_writes(self) -> None:
         """Take the pending writes of the backend."""
         assert not self._batches, "writes of an earlier commit are not on disk"
-        self._batches = self._source.take()
+        self._batches = self._backend.take_pending_writes()
         # Cancel the timer after `take`, not before. The writes of the pre-commit hook start it
         # again, which would make an idle member commit forever.
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self._started = time.perf_counter()
+        self._started_at = time.perf_counter()
 
-    def _submit(self, worker: Worker[Sizes]) -> None:
-        worker.submit(self._job())
+    def _submit_write(self, worker: CommitThread[DatabaseSizes]) -> None:
+        worker.submit(self._make_write_job())
 
-    def _job(self) -> Callable[[], Sizes]:
+    def _make_write_job(self) -> Callable[[], DatabaseSizes]:
         """Return a function that writes the current batches, in any thread."""
-        source = self._source
-        return partial(_write, source.database, self._batches, source.commit_delay, source.on_write)
+        backend = self._backend
+        return partial(
+            _write_commit, backend.database, self._batches, backend.commit_delay, backend.on_write
+        )
 
-    def _done(self, result: Sizes | BaseException) -> None:
+    def _on_write_done(self, result: DatabaseSizes | BaseException) -> None:
         """Handle the end of a commit.
 
         The result is either the new size of the file or an exception.
         """
         if isinstance(result, lmdb.MapFullError):
             # Nothing was written. Try the same batches again with a larger map.
-            self._source.grow()
+            self._backend.grow_map()
             if self._worker is not None:
-                self._submit(self._worker)
+                self._submit_write(self._worker)
             return
-        assert self._busy, "no commit was under way"
-        self._busy = False
+        assert self._committing, "no commit was under way"
+        self._committing = False
         if isinstance(result, BaseException):
             self.fail(result)
         else:
             batches, self._batches = self._batches, []
-            self._source.landed(batches, time.perf_counter() - self._started)
-            self._answer(None)
+            self._backend.finish_commit(batches, time.perf_counter() - self._started_at)
+            self._wake_waiters(None)
         if self._idle is not None and not self._idle.done():
             self._idle.set_result(None)
-        if self._again:
-            self._start()
+        if self._commit_requested:
+            self._start_commit()
 
     def fail(self, cause: BaseException) -> None:
         """Refuse all further commits, and notify everybody who is waiting for one."""
-        path = self._source.database.path
-        kind = DamagedCommit if isinstance(cause, (*DAMAGED, CorruptError)) else CommitError
-        error = kind(f"cannot commit to the database {path}: {cause}{_disk_full_note(path)}")
+        path = self._backend.database.path
+        error_type = (
+            CommitCorruptionError
+            if isinstance(cause, (*LMDB_CORRUPTION_ERRORS, CorruptDatabaseError))
+            else CommitError
+        )
+        error = error_type(
+            f"cannot commit to the database {path}: {cause}{_get_disk_full_hint(path)}"
+        )
         error.__cause__ = cause
         self.failure = error
         # No commit will follow, so callers that wait for the next one get the error, too.
-        self._waiting += self._next_waiting
-        self._next_waiting = []
-        self._answer(error)
+        self._waiters += self._next_waiters
+        self._next_waiters = []
+        self._wake_waiters(error)
         # Uncommitted writes can still be read, but will never be on disk.
-        self._source.on_fatal(error)
+        self._backend.on_fatal(error)
 
-    def _answer(self, error: CommitError | None) -> None:
+    def _wake_waiters(self, error: CommitError | None) -> None:
         """Wake all callers that waited for the last commit, with an error if it failed."""
-        waiting, self._waiting = self._waiting, []
-        for future in waiting:
+        waiters, self._waiters = self._waiters, []
+        for future in waiters:
             if future.done():  # its caller was canceled
                 continue
             if error is None:
@@ -272,15 +294,20 @@ class Committer:
             self._timer = None
         worker, self._worker = self._worker, None
         if worker is not None:
-            # The worker calls `_done` for the commit that was running.
+            # The worker calls `_on_write_done` for the commit that was running.
             worker.stop()
-        while self._busy:  # if the map was full, retry here, because there is no worker any more
-            self._done(self._try())
+        while (
+            self._committing
+        ):  # if the map was full, retry here, because there is no worker any more
+            self._on_write_done(self._try_write())
 
 
-def _write(
-    database: Database, batches: Batches, delay: float, on_write: Callable[[Batches], None]
-) -> Sizes:
+def _write_commit(
+    database: Database,
+    batches: CommitBatches,
+    delay: float,
+    on_write: Callable[[CommitBatches], None],
+) -> DatabaseSizes:
     """Write one commit after ``delay`` seconds, which come from failpoints on the event loop.
 
     The failpoints have the same names as in etcd, which starts a transaction as soon as the last
@@ -300,7 +327,7 @@ def _write(
     return sizes
 
 
-def _disk_full_note(path: Path) -> str:
+def _get_disk_full_hint(path: Path) -> str:
     """Return an addition to the error message if the disk is full, or "" otherwise.
 
     LMDB does not report this clearly: a short write becomes an I/O error.
@@ -309,5 +336,5 @@ def _disk_full_note(path: Path) -> str:
         disk = os.statvfs(path.parent)
     except OSError:
         return ""
-    full = disk.f_bavail * disk.f_frsize < FULL
-    return " (no space left on device)" if full else ""
+    is_full = disk.f_bavail * disk.f_frsize < MIN_FREE_DISK_BYTES
+    return " (no space left on device)" if is_full else ""

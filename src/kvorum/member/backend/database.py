@@ -20,25 +20,30 @@ from typing import Final, NamedTuple, Protocol, TypeVar, cast
 import lmdb
 
 from kvorum.common.directories import fsync_directory
-from kvorum.common.types import Item
+from kvorum.common.types import KeyValuePair
 from kvorum.member.backend import pages, totals
-from kvorum.member.backend.bucket import Bucket, stored_item, stored_key
-from kvorum.member.backend.errors import BackendError, CorruptError, LockedError, OpenError
-from kvorum.member.backend.mapping import release_mapping
-from kvorum.member.backend.sums import with_sums
+from kvorum.member.backend.bucket import Bucket, encode_lmdb_item, encode_lmdb_key
+from kvorum.member.backend.errors import (
+    BackendError,
+    CorruptDatabaseError,
+    DatabaseLockedError,
+    DatabaseOpenError,
+)
+from kvorum.member.backend.mapping import release_mapped_pages
+from kvorum.member.backend.sums import append_checksums
 
 T = TypeVar("T")
 BucketWrites = Mapping[bytes, bytes | None]
 """The changes to a bucket: the new value of each key, or None to delete the key."""
 
 FILE_MODE: Final = 0o600
-MAP_SIZE: Final = 64 << 30
+INITIAL_MAP_BYTES: Final = 64 << 30
 """The initial size of the memory map, in bytes.
 
 This uses address space but no memory. It is far above any usual quota, so the map rarely has to
 grow.
 """
-MIN_MAP_SIZE: Final = 256 << 20
+MIN_MAP_BYTES: Final = 256 << 20
 """The smallest map to try if the process has only limited address space."""
 MAX_READERS: Final = 1024
 """The maximum number of open read transactions, including those of other processes."""
@@ -46,7 +51,7 @@ RECORDS_PER_STEP: Final = 1000
 """How many checksums a commit computes at once. The event loop cannot run during that time."""
 LOCK_SUFFIX: Final = "-lock"
 """The suffix that LMDB adds to the name of the database to name its lock file."""
-ENVIRONMENTS: Final = threading.Lock()
+ENV_OPEN_LOCK: Final = threading.Lock()
 """Held while an LMDB environment is opened or closed.
 
 The binding refuses to open a file twice, and identifies files by their inodes. It forgets an inode
@@ -55,9 +60,9 @@ between would be refused.
 """
 # In a forked child, the thread that held the lock no longer exists.
 os.register_at_fork(
-    after_in_child=lambda: ENVIRONMENTS.release() if ENVIRONMENTS.locked() else None
+    after_in_child=lambda: ENV_OPEN_LOCK.release() if ENV_OPEN_LOCK.locked() else None
 )
-DAMAGED: Final = (  # LMDB errors that mean a damaged or foreign file
+LMDB_CORRUPTION_ERRORS: Final = (  # LMDB errors that mean a damaged or foreign file
     lmdb.BadTxnError,  # a transaction that had an error before
     lmdb.CorruptedError,
     lmdb.InvalidError,
@@ -68,14 +73,14 @@ DAMAGED: Final = (  # LMDB errors that mean a damaged or foreign file
 )
 
 
-class LosableView(Protocol):
+class ClosableView(Protocol):
     """A reader in another thread. This is all that the database needs to know about it."""
 
-    def lose(self) -> None:
+    def force_close(self) -> None:
         """End the view now. When this returns, nobody is reading from it."""
 
 
-class Sizes(NamedTuple):
+class DatabaseSizes(NamedTuple):
     """The size of the file in bytes.
 
     ``total`` counts all pages up to the last one ever used, and ``in_use`` only those that contain
@@ -89,7 +94,9 @@ class Sizes(NamedTuple):
 class Database:
     """An open database file."""
 
-    def __init__(self, path: Path, *, map_size: int = MAP_SIZE, synced: bool = True) -> None:
+    def __init__(
+        self, path: Path, *, map_size: int = INITIAL_MAP_BYTES, synced: bool = True
+    ) -> None:
         """Open the file, or create it if it does not exist.
 
         If ``synced`` is false, a power failure can lose everything written since the last `sync`,
@@ -104,30 +111,30 @@ class Database:
         self.synced = synced
         self.on_corruption: Callable[[BackendError], None] = lambda error: None
         """Called with each CorruptError and CorruptRecord that a reader finds, in its thread."""
-        self._views: set[LosableView] = set()
+        self._views: set[ClosableView] = set()
         self._retired = False  # accepts no more readers or writes, and closes when it has no views
-        self._guard = threading.Lock()  # protects `_views` and `_retired`
+        self._views_lock = threading.Lock()  # protects `_views` and `_retired`
         self.closed = threading.Event()
-        self._writing = threading.Lock()  # protects `_last_commit`
+        self._write_lock = threading.Lock()  # protects `_last_txn_id`
         # Lock the file before LMDB opens it, so as not to disturb another member that has it open.
         self._lock_fd = lock_file(path)
-        self.identity = os.fstat(self._lock_fd)
+        self.file_stat = os.fstat(self._lock_fd)
         try:
             self.env = open_environment(path, map_size, len(Bucket) + 1, synced=synced)
             try:
-                self._page = self.env.stat()["psize"]
-                self._cover_all_pages()
+                self._page_size = self.env.stat()["psize"]
+                self._check_and_extend_short_file()
                 self._open_tables()
-                self._last_commit = self.env.info()["last_txnid"]
+                self._last_txn_id = self.env.info()["last_txnid"]
                 with self.env.begin() as txn:
-                    totals.verify(txn, self.totals_db, self.dbs)
-                    self.sizes = self._sizes(self._bytes_in_use(txn))
+                    totals.verify_bucket_checksums(txn, self.totals_db, self.dbs)
+                    self.sizes = self._compute_sizes(self._count_bytes_in_use(txn))
             except BaseException:
                 close_environment(self.env)
                 raise
-        except (lmdb.Error, CorruptError) as error:
+        except (lmdb.Error, CorruptDatabaseError) as error:
             os.close(self._lock_fd)
-            raise _open_error(path, error) from error
+            raise _convert_open_error(path, error) from error
         except BaseException:
             os.close(self._lock_fd)
             raise
@@ -140,28 +147,30 @@ class Database:
             self.dbs = {
                 name: self.env.open_db(name.encode(), txn, create=is_new) for name in Bucket
             }
-            self.totals_db = self.env.open_db(totals.TABLE.encode(), txn, create=is_new)
+            self.totals_db = self.env.open_db(totals.TABLE_NAME.encode(), txn, create=is_new)
             # Files from before totals were introduced have an empty table, too.
             if not txn.stat(self.totals_db)["entries"]:
-                totals.initialize(txn, self.totals_db, self.dbs)
+                totals.init_bucket_checksums(txn, self.totals_db, self.dbs)
         if is_new:
             fsync_directory(self.path.parent)  # so that the name survives a power failure
 
-    def _cover_all_pages(self) -> None:
+    def _check_and_extend_short_file(self) -> None:
         """Extend a file that is too short with zeros, unless pages that are in use are missing.
 
         LMDB reads the file through a memory map, and accessing a page beyond the end of the file
         would kill the process with SIGBUS. If only free pages are missing, nothing is lost. Finding
         that out reads the whole file, so every write makes sure that the file is long enough.
         """
-        if os.fstat(self._lock_fd).st_size < self._sizes(0).total:
+        if os.fstat(self._lock_fd).st_size < self._compute_sizes(0).total:
             try:
-                pages.check_headers(self.path, {})
-            except CorruptError as error:
-                raise CorruptError("it is truncated, and some of its data is missing") from error
-            self._fill_up()
+                pages.check_page_headers(self.path, {})
+            except CorruptDatabaseError as error:
+                raise CorruptDatabaseError(
+                    "it is truncated, and some of its data is missing"
+                ) from error
+            self._extend_file()
 
-    def report(self, error: BackendError) -> BackendError:
+    def report_corruption(self, error: BackendError) -> BackendError:
         """Pass damage that a reader has found to ``on_corruption``, and return the error."""
         self.on_corruption(error)
         return error
@@ -170,75 +179,75 @@ class Database:
     def map_size(self) -> int:
         return self.env.info()["map_size"]
 
-    def write(self, batches: Iterable[tuple[Bucket, BucketWrites]]) -> Sizes:
+    def write(self, batches: Iterable[tuple[Bucket, BucketWrites]]) -> DatabaseSizes:
         """Write everything in one transaction, sync it, and return the new sizes.
 
         Raises:
             lmdb.MapFullError: the map must grow first. Nothing was written.
             lmdb.Error, CorruptError: the disk is full or broken. Nothing was written.
         """
-        with self._transaction() as txn:
-            added: Counter[Bucket] = Counter()
+        with self._begin_write() as txn:
+            checksum_deltas: Counter[Bucket] = Counter()
             for bucket, changes in batches:
                 if bucket is Bucket.KEY:
-                    self._change_records(txn, changes)
+                    self._write_key_bucket(txn, changes)
                 else:
-                    added[bucket] += self._change_rows(txn, bucket, changes)
-            totals.update(txn, self.totals_db, self.dbs, added)
+                    checksum_deltas[bucket] += self._write_small_bucket(txn, bucket, changes)
+            totals.update_bucket_checksums(txn, self.totals_db, self.dbs, checksum_deltas)
             # Count the pages in this transaction, which already contains the new trees. Afterwards,
             # this would need another one.
-            in_use = self._bytes_in_use(txn)
-        self.sizes = self._sizes(in_use)
-        self._fill_up()
+            in_use = self._count_bytes_in_use(txn)
+        self.sizes = self._compute_sizes(in_use)
+        self._extend_file()
         return self.sizes
 
     @contextmanager
-    def _transaction(self) -> Iterator[lmdb.Transaction[bytes]]:
+    def _begin_write(self) -> Iterator[lmdb.Transaction[bytes]]:
         assert not self._retired, f"{self.path} was replaced: what is written here would be lost"
-        with self._writing:
+        with self._write_lock:
             with self.env.begin(write=True) as txn:
-                number = txn.id()
-                self._expect_last_commit(number - 1)
+                txn_id = txn.id()
+                self._expect_txn_id(txn_id - 1)
                 yield txn
-            self._last_commit = number
+            self._last_txn_id = txn_id
 
-    def check_last_commit(self) -> None:
+    def check_last_txn_id(self) -> None:
         """Raise CorruptError if the disk has lost the last commit, or another program has written
         to the file. Either would leave all checksums valid. Any thread may call this."""
-        if not self._writing.acquire(blocking=False):
+        if not self._write_lock.acquire(blocking=False):
             return  # the writer has just checked
         try:
-            self._expect_last_commit(self.env.info()["last_txnid"])
+            self._expect_txn_id(self.env.info()["last_txnid"])
         finally:
-            self._writing.release()
+            self._write_lock.release()
 
-    def _expect_last_commit(self, found: int) -> None:
-        if found != self._last_commit:
-            why = f"the database {self.path} was rolled back, or changed by another program"
-            raise self.report(CorruptError(why))
+    def _expect_txn_id(self, txn_id: int) -> None:
+        if txn_id != self._last_txn_id:
+            message = f"the database {self.path} was rolled back, or changed by another program"
+            raise self.report_corruption(CorruptDatabaseError(message))
 
-    def _fill_up(self) -> None:
+    def _extend_file(self) -> None:
         """Extend the file to the length that LMDB expects, because it may not have written free
         pages at the end."""
-        size = (self.env.info()["last_pgno"] + 1) * self._page
+        size = (self.env.info()["last_pgno"] + 1) * self._page_size
         if os.fstat(self._lock_fd).st_size < size:
             os.ftruncate(self._lock_fd, size)
 
-    def append(self, batches: Iterable[tuple[Bucket, list[Item]]]) -> None:
+    def append(self, batches: Iterable[tuple[Bucket, list[KeyValuePair]]]) -> None:
         """Write new items in one transaction and sync it. Raises the same errors as `write`.
 
         This is fastest if the items of bucket ``key`` are in ascending order.
         """
-        with self._transaction() as txn:
-            added: Counter[Bucket] = Counter()
+        with self._begin_write() as txn:
+            checksum_deltas: Counter[Bucket] = Counter()
             for bucket, items in batches:
                 if bucket is Bucket.KEY:
                     self._put_records(txn, dict(items))
                 else:
-                    added[bucket] += self._change_rows(txn, bucket, dict(items))
-            totals.update(txn, self.totals_db, self.dbs, added)
+                    checksum_deltas[bucket] += self._write_small_bucket(txn, bucket, dict(items))
+            totals.update_bucket_checksums(txn, self.totals_db, self.dbs, checksum_deltas)
 
-    def _change_records(self, txn: lmdb.Transaction[bytes], changes: BucketWrites) -> None:
+    def _write_key_bucket(self, txn: lmdb.Transaction[bytes], changes: BucketWrites) -> None:
         """Write the changes of bucket ``key``. Revisions are short enough to be stored
         unchanged."""
         db = self.dbs[Bucket.KEY]
@@ -251,29 +260,31 @@ class Database:
         self._put_records(txn, puts)
 
     def _put_records(self, txn: lmdb.Transaction[bytes], records: Mapping[bytes, bytes]) -> None:
-        rows = with_sums(records)
-        while some := list(islice(rows, RECORDS_PER_STEP)):
-            put_items(txn, self.dbs[Bucket.KEY], some, ascending=True)
+        rows = append_checksums(records)
+        while chunk := list(islice(rows, RECORDS_PER_STEP)):
+            put_items(txn, self.dbs[Bucket.KEY], chunk, ascending=True)
 
-    def _change_rows(
+    def _write_small_bucket(
         self, txn: lmdb.Transaction[bytes], bucket: Bucket, changes: BucketWrites
     ) -> int:
         """Write the changes of a small bucket. Return the change of its total."""
         db = self.dbs[bucket]
-        added = -sum(totals.checksum_of(txn.get(stored_key(key), None, db)) for key in changes)
+        delta = -sum(
+            totals.extract_checksum(txn.get(encode_lmdb_key(key), None, db)) for key in changes
+        )
         for key in sorted(key for key, value in changes.items() if value is None):
-            txn.delete(stored_key(key), db=db)
-        puts = dict(stored_item(k, v) for k, v in changes.items() if v is not None)
-        rows = list(with_sums(puts))
+            txn.delete(encode_lmdb_key(key), db=db)
+        puts = dict(encode_lmdb_item(k, v) for k, v in changes.items() if v is not None)
+        rows = list(append_checksums(puts))
         put_items(txn, db, rows, ascending=False)
-        return added + sum(totals.checksum_of(stored) for _, stored in rows)
+        return delta + sum(totals.extract_checksum(stored) for _, stored in rows)
 
-    def _bytes_in_use(self, txn: lmdb.Transaction[bytes]) -> int:
-        return pages_in_use(txn, (*self.dbs.values(), self.totals_db)) * self._page
+    def _count_bytes_in_use(self, txn: lmdb.Transaction[bytes]) -> int:
+        return count_pages_in_use(txn, (*self.dbs.values(), self.totals_db)) * self._page_size
 
-    def _sizes(self, in_use: int) -> Sizes:
-        total = (self.env.info()["last_pgno"] + 1) * self._page
-        return Sizes(total, min(total, in_use))
+    def _compute_sizes(self, in_use: int) -> DatabaseSizes:
+        total = (self.env.info()["last_pgno"] + 1) * self._page_size
+        return DatabaseSizes(total, min(total, in_use))
 
     def sync(self) -> None:
         """Sync everything that was written to disk. Raises lmdb.Error."""
@@ -284,40 +295,40 @@ class Database:
 
         Pages return to memory when they are read again.
         """
-        release_mapping(os.fstat(self._lock_fd).st_ino)
+        release_mapped_pages(os.fstat(self._lock_fd).st_ino)
 
-    def grow(self) -> None:
+    def grow_map(self) -> None:
         """Double the size of the map. All open transactions of this environment are lost."""
-        self.lose_views()
-        before = self.map_size
-        self.env.set_mapsize(before * 2)
-        assert self.map_size > before, (self.map_size, before)  # else commits retry forever
+        self.force_close_views()
+        old_size = self.map_size
+        self.env.set_mapsize(old_size * 2)
+        assert self.map_size > old_size, (self.map_size, old_size)  # else commits retry forever
 
-    def enter(self, view: LosableView) -> None:
+    def register_view(self, view: ClosableView) -> None:
         """Register a view, so that a retired database stays open until the view is closed.
 
         Raises BackendError if the database accepts no more readers.
         """
-        with self._guard:
+        with self._views_lock:
             if self._retired:
                 raise BackendError(f"{self.path} is closed")
             self._views.add(view)
 
-    def leave(self, view: LosableView) -> None:
+    def unregister_view(self, view: ClosableView) -> None:
         """Unregister a closed view. The last one closes a retired database."""
-        with self._guard:
+        with self._views_lock:
             self._views.discard(view)
-            last = self._retired and not self._views
+            is_last = self._retired and not self._views
         # The guard must be released at this point, because `close` acquires it.
-        if last:
-            self._close_aside()
+        if is_last:
+            self._close_in_background()
 
     @property
-    def views(self) -> int:
+    def view_count(self) -> int:
         """The number of open views."""
         return len(self._views)
 
-    def write_growing(self, write: Callable[[T], object], batches: T) -> None:
+    def write_with_map_growth(self, write: Callable[[T], object], batches: T) -> None:
         """Call `write` with the batches, and grow the map until they fit.
 
         There must be no readers.
@@ -327,39 +338,39 @@ class Database:
                 write(batches)
                 return
             except lmdb.MapFullError:
-                self.grow()
+                self.grow_map()
 
-    def lose_views(self) -> None:
+    def force_close_views(self) -> None:
         """End all views.
 
         This waits for each reader, but only until it has finished its current chunk.
         """
         # Iterate over a copy, because each view removes itself from the set when it ends.
         for view in list(self._views):
-            view.lose()
+            view.force_close()
 
-    def retire(self) -> None:
+    def close_when_unused(self) -> None:
         """Refuse new views, and close the database when the last one is closed.
 
         Another database has replaced this one.
         """
-        # Because of the guard, each view is either counted here or refused by `enter`.
-        with self._guard:
+        # Because of the guard, each view is either counted here or refused by `register_view`.
+        with self._views_lock:
             self._retired = True
             idle = not self._views
         if idle:
-            self._close_aside()
+            self._close_in_background()
 
-    def _close_aside(self) -> None:
+    def _close_in_background(self) -> None:
         """Close in a separate thread, because unmapping a large file takes a while."""
         threading.Thread(target=self.close, name="kvorum-unmap", daemon=True).start()
 
     def close(self) -> None:
-        """Close immediately. Readers of open views get a `ViewLostError`."""
-        with self._guard:
+        """Close immediately. Readers of open views get a `ViewClosedError`."""
+        with self._views_lock:
             self._retired = True
-        self.lose_views()
-        with self._guard:
+        self.force_close_views()
+        with self._views_lock:
             # Both the owner and the last view may reach this point.
             if not self.closed.is_set():
                 close_environment(self.env)
@@ -367,7 +378,7 @@ class Database:
                 self.closed.set()
 
 
-def pages_in_use(txn: lmdb.Transaction[bytes], dbs: Iterable[lmdb._Database]) -> int:
+def count_pages_in_use(txn: lmdb.Transaction[bytes], dbs: Iterable[lmdb._Database]) -> int:
     """Return the number of pages in all trees, and of the two meta pages.
 
     The few pages that contain LMDB's list of free pages are counted as free, because the binding
@@ -378,7 +389,7 @@ def pages_in_use(txn: lmdb.Transaction[bytes], dbs: Iterable[lmdb._Database]) ->
 
 
 def put_items(
-    txn: lmdb.Transaction[bytes], db: lmdb._Database, items: list[Item], *, ascending: bool
+    txn: lmdb.Transaction[bytes], db: lmdb._Database, items: list[KeyValuePair], *, ascending: bool
 ) -> None:
     """Write items to one named database.
 
@@ -399,12 +410,12 @@ def lock_file(path: Path) -> int:
         try:
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
         except OSError as error:
-            raise OpenError(f"cannot open the database {path}: {error.strerror}") from error
+            raise DatabaseOpenError(f"cannot open the database {path}: {error.strerror}") from error
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             os.close(fd)
-            raise LockedError(f"the database {path} is in use by another process") from None
+            raise DatabaseLockedError(f"the database {path} is in use by another process") from None
         # Between `open` and `flock`, the previous owner may have replaced the file at `path` with a
         # defragmented copy. The lock then belongs to a file that nobody will open again, so retry.
         if os.path.exists(path) and os.path.samestat(os.fstat(fd), os.stat(path)):
@@ -413,7 +424,7 @@ def lock_file(path: Path) -> int:
 
 
 def open_environment(
-    path: Path, map_size: int, databases: int, *, synced: bool = True
+    path: Path, map_size: int, max_dbs: int, *, synced: bool = True
 ) -> lmdb.Environment:
     """Open an LMDB file with this many named databases.
 
@@ -421,35 +432,37 @@ def open_environment(
     """
     while True:
         try:
-            with ENVIRONMENTS:
+            with ENV_OPEN_LOCK:
                 return lmdb.open(
                     os.fsencode(path),
                     map_size=map_size,
                     subdir=False,
                     mode=FILE_MODE,
-                    max_dbs=databases,
+                    max_dbs=max_dbs,
                     max_readers=MAX_READERS,
                     sync=synced,
                 )
         except lmdb.MemoryError:
             # The map must be large enough for the whole file.
-            if map_size // 2 < max(MIN_MAP_SIZE, path.stat().st_size):
+            if map_size // 2 < max(MIN_MAP_BYTES, path.stat().st_size):
                 raise
             map_size //= 2
 
 
 def close_environment(env: lmdb.Environment) -> None:
     """Close an environment from `open_environment`."""
-    with ENVIRONMENTS:
+    with ENV_OPEN_LOCK:
         env.close()
 
 
-def _open_error(path: Path, error: lmdb.Error | CorruptError) -> OpenError:
-    if isinstance(error, CorruptError):
-        return CorruptError(f"the database {path} is damaged: {error}")
+def _convert_open_error(path: Path, error: lmdb.Error | CorruptDatabaseError) -> DatabaseOpenError:
+    if isinstance(error, CorruptDatabaseError):
+        return CorruptDatabaseError(f"the database {path} is damaged: {error}")
     if isinstance(error, lmdb.NotFoundError | lmdb.IncompatibleError):
-        return CorruptError(f"the database {path} is damaged: one of its tables is missing")
+        return CorruptDatabaseError(f"the database {path} is damaged: one of its tables is missing")
     # The library has no special exception for unknown file formats.
-    if isinstance(error, DAMAGED) or "data format" in str(error):
-        return CorruptError(f"the database {path} is damaged, or is not a Kvorum database: {error}")
-    return OpenError(f"cannot open the database {path}: {error}")
+    if isinstance(error, LMDB_CORRUPTION_ERRORS) or "data format" in str(error):
+        return CorruptDatabaseError(
+            f"the database {path} is damaged, or is not a Kvorum database: {error}"
+        )
+    return DatabaseOpenError(f"cannot open the database {path}: {error}")

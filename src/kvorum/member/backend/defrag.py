@@ -26,51 +26,51 @@ import lmdb
 from kvorum.common import failpoint
 from kvorum.common.directories import fsync_directory, sync_data, sync_file
 from kvorum.common.threads import ThreadPool
-from kvorum.member.backend.committer import Batches
+from kvorum.member.backend.committer import CommitBatches
 from kvorum.member.backend.database import FILE_MODE, LOCK_SUFFIX, Database
 from kvorum.member.backend.errors import BackendError, DefragError
 
 COPY_SUFFIX: Final = ".defrag"
-BACKLOG_LIMIT: Final = 256 << 20
+MAX_BACKLOG_BYTES: Final = 256 << 20
 """The maximum size of the backlog in bytes, because it is in memory.
 
 If it grows larger, the defragmentation is canceled.
 """
-SHORT_BACKLOG: Final = 4 << 20
+FINAL_BACKLOG_BYTES: Final = 4 << 20
 """The size of the backlog in bytes at which commits are held. Writing it takes about 50 ms."""
-MAX_ROUNDS: Final = 20
+MAX_CATCH_UP_ROUNDS: Final = 20
 """The maximum number of rounds. If there is still a backlog after that, writes arrive faster than
 they are copied, and the defragmentation is canceled."""
-SYNC_PAUSE: Final = 0.01
+SYNC_INTERVAL_SECONDS: Final = 0.01
 """The time between two syncs of the copy while it is being written, in seconds."""
-_OP_COST: Final = 64
+_CHANGE_OVERHEAD_BYTES: Final = 64
 """The number of bytes counted for each change in addition to its value."""
 
 
-def copy_path(path: Path) -> Path:
+def get_defrag_copy_path(path: Path) -> Path:
     """Return the path for the copy of the database at `path`."""
     return path.with_name(path.name + COPY_SUFFIX)
 
 
-def lock_path(path: Path) -> Path:
+def get_lock_path(path: Path) -> Path:
     """Return the path of LMDB's lock file for the database at `path`."""
     return path.with_name(path.name + LOCK_SUFFIX)
 
 
-def remove_leftovers(path: Path) -> None:
+def remove_defrag_leftovers(path: Path) -> None:
     """Delete the files that an interrupted defragmentation has left.
 
     The caller must have the database at `path` open and locked, so no other process can be
     defragmenting it.
     """
-    for leftover in (copy_path(path), lock_path(copy_path(path))):
+    for leftover in (get_defrag_copy_path(path), get_lock_path(get_defrag_copy_path(path))):
         leftover.unlink(missing_ok=True)
 
 
-class Defrag:
+class DefragJob:
     """One defragmentation of `database`.
 
-    Call ``add`` and ``take`` on the event loop, and all other methods in a thread. ``installed``
+    Call ``add_to_backlog`` and ``take_backlog`` on the event loop, and all other methods in a thread. ``installed``
     means that the copy has replaced the database, which cannot be undone.
     """
 
@@ -79,12 +79,12 @@ class Defrag:
         self.installed = False
         self.backlog_bytes = 0
         self._database = database
-        self._path = copy_path(database.path)
-        self._backlog: list[Batches] = []  # commits that the copy may lack, oldest first
-        self._cancelled = ""
+        self._path = get_defrag_copy_path(database.path)
+        self._backlog: list[CommitBatches] = []  # commits that the copy may lack, oldest first
+        self._cancel_reason = ""
         self._install_lock = Lock()
 
-    def add(self, batches: Batches) -> None:
+    def add_to_backlog(self, batches: CommitBatches) -> None:
         """Record a commit that the copy may lack.
 
         The copy may also contain it already, if it was started between the commit and this call.
@@ -92,19 +92,19 @@ class Defrag:
         """
         self._backlog.append(batches)
         for _, changes in batches:
-            self.backlog_bytes += _OP_COST * len(changes)
+            self.backlog_bytes += _CHANGE_OVERHEAD_BYTES * len(changes)
             self.backlog_bytes += sum(len(value) for value in changes.values() if value)
         # The backlog is in memory, and a slow disk may never catch up.
-        if self.backlog_bytes > BACKLOG_LIMIT:
+        if self.backlog_bytes > MAX_BACKLOG_BYTES:
             self.cancel("too much was written in the meantime")
             self._backlog.clear()
 
-    def take(self) -> list[Batches]:
+    def take_backlog(self) -> list[CommitBatches]:
         """Return the commits recorded since the last call.
 
         Raises DefragError if there were too many, or if the defragmentation was canceled.
         """
-        self.check()
+        self.raise_if_canceled()
         backlog, self._backlog, self.backlog_bytes = self._backlog, [], 0
         return backlog
 
@@ -115,23 +115,23 @@ class Defrag:
         """
         with self._install_lock:
             if not self.installed:
-                self._cancelled = self._cancelled or reason
+                self._cancel_reason = self._cancel_reason or reason
             return not self.installed
 
-    def check(self) -> None:
+    def raise_if_canceled(self) -> None:
         """Raise DefragError if the defragmentation was canceled."""
-        if self._cancelled:
-            raise DefragError(f"defragmentation was canceled: {self._cancelled}")
+        if self._cancel_reason:
+            raise DefragError(f"defragmentation was canceled: {self._cancel_reason}")
 
     def make_copy(self) -> None:
         """Write the compact copy and open it. Raises DefragError."""
         try:
-            fd = self._create()
+            fd = self._create_copy_file()
             try:
                 if failpoint.active:
                     failpoint.hit("defragBeforeCopy")
-                    _fail_if_told("defragdbFail")
-                with synced_meanwhile(fd):
+                    _raise_if_failpoint_set("defragdbFail")
+                with fsync_in_background(fd):
                     self._database.env.copyfd(fd, compact=True)
             finally:
                 os.close(fd)
@@ -142,26 +142,26 @@ class Defrag:
         except (lmdb.Error, OSError, BackendError) as error:
             raise DefragError(f"cannot copy the database to {self._path}: {error}") from error
 
-    def _create(self) -> int:
+    def _create_copy_file(self) -> int:
         """Create an empty file for the copy, and return its descriptor."""
         if failpoint.active:
-            _fail_if_told("defragOpenFileError")
-        remove_leftovers(self._database.path)
+            _raise_if_failpoint_set("defragOpenFileError")
+        remove_defrag_leftovers(self._database.path)
         return os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE)
 
-    def catch_up(self, backlog: list[Batches]) -> None:
+    def apply_backlog(self, backlog: list[CommitBatches]) -> None:
         """Write a part of the backlog to the copy. Raises DefragError."""
         assert self.copy is not None
         for batches in backlog:
             # Check this for each commit, so that canceling does not have to wait for hundreds of
             # megabytes.
-            self.check()
+            self.raise_if_canceled()
             try:
-                self.copy.write_growing(self.copy.write, batches)
+                self.copy.write_with_map_growth(self.copy.write, batches)
             except lmdb.Error as error:
                 raise DefragError(f"cannot write to {self._path}: {error}") from error
 
-    def install(self) -> None:
+    def install_copy(self) -> None:
         """Replace the database with the copy.
 
         Commits must be held, and the copy must contain all previous ones. Raises DefragError if
@@ -173,7 +173,7 @@ class Defrag:
         path = self._database.path
         # The lock tells `cancel` whether it was in time.
         with self._install_lock:
-            self.check()
+            self.raise_if_canceled()
             assert not self._backlog, f"the copy lacks {len(self._backlog)} commits"
             try:
                 self._path.rename(path)
@@ -183,43 +183,43 @@ class Defrag:
         # LMDB has the copy's lock file open. Another process that opens the database must find the
         # same lock file, or the two processes would not see each other's readers. So this file must
         # also be renamed.
-        lock_path(self._path).rename(lock_path(path))
+        get_lock_path(self._path).rename(get_lock_path(path))
         fsync_directory(path.parent)
 
-    def discard(self) -> None:
+    def discard_copy(self) -> None:
         """Close the copy and delete its files."""
         assert not self.installed, "the copy is the database"
         if self.copy is not None:
             self.copy.close()
             self.copy = None
-        remove_leftovers(self._database.path)
+        remove_defrag_leftovers(self._database.path)
 
 
 @contextmanager
-def synced_meanwhile(fd: int) -> Iterator[None]:
+def fsync_in_background(fd: int) -> Iterator[None]:
     """Sync a file repeatedly while it is being written, and once more when it is complete.
 
     A single sync of the whole file would delay the log's syncs for the same time, such as 0.4 s for
     350 MB.
     """
-    ended = Event()
+    stopped = Event()
 
-    def sync() -> None:
-        while not ended.wait(SYNC_PAUSE):
+    def sync_until_stopped() -> None:
+        while not stopped.wait(SYNC_INTERVAL_SECONDS):
             sync_data(fd)
 
     with ThreadPool(1, "kvorum-defrag") as pool:
-        syncing = pool.submit(sync)
+        future = pool.submit(sync_until_stopped)
         try:
             yield
         finally:
-            ended.set()
+            stopped.set()
         # The system reports a failed write only once, to the first sync after it.
-        syncing.result()
+        future.result()
     sync_file(fd)
 
 
-def _fail_if_told(name: str) -> None:
+def _raise_if_failpoint_set(name: str) -> None:
     """Raise an error with the text that the failpoint ``name`` returns, if it is set."""
     text = failpoint.hit(name)
     if text is not None:

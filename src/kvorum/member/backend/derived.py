@@ -23,50 +23,55 @@ import lmdb
 
 from kvorum.common.directories import fsync_directory
 from kvorum.common.threads import ThreadPool
-from kvorum.common.types import Item
-from kvorum.member.backend.bucket import KEY_LIMIT
+from kvorum.common.types import KeyValuePair
+from kvorum.member.backend.bucket import LMDB_MAX_KEY_BYTES
 from kvorum.member.backend.database import (
-    DAMAGED,
+    LMDB_CORRUPTION_ERRORS,
     LOCK_SUFFIX,
     close_environment,
     open_environment,
     put_items,
 )
-from kvorum.member.backend.errors import WRONG_CHECKSUM, BackendError, DamagedFile, ViewLostError
-from kvorum.member.backend.hash import with_pauses
-from kvorum.member.backend.image import Image, image_size
+from kvorum.member.backend.errors import (
+    WRONG_CHECKSUM_REASON,
+    BackendError,
+    CorruptIndexFileError,
+    ViewClosedError,
+)
+from kvorum.member.backend.hash import iter_throttled
+from kvorum.member.backend.image import RawFileCopy, read_lmdb_file_size
 
-MAP_SIZE: Final = 1 << 40
+MAP_BYTES: Final = 1 << 40
 """The size of the memory map in bytes. It is so large that it never has to grow while there are
 readers. This uses address space, but no memory."""
-PIECE: Final = 200
+WRITE_CHUNK_ROWS: Final = 200
 """How many rows are written between two pauses. This takes up to a millisecond, during which no
 other thread can use the interpreter."""
-CHUNK: Final = 500
+READ_CHUNK_ROWS: Final = 500
 """How many rows are read between two pauses."""
-FIRST: Final = 32
+INITIAL_READ_ROWS: Final = 32
 """How many rows to read first if the size of a range is unknown."""
-_SUM: Final = 4
+_CHECKSUM_BYTES: Final = 4
 """The size of a row's checksum in bytes."""
-_SOUND: Final = 0x2144DF1C
+_CRC_RESIDUE: Final = 0x2144DF1C
 """The CRC-32 of any data that is followed by its own CRC-32."""
-_BEYOND: Final = b"\xff" * (KEY_LIMIT + 1)
+_KEY_UPPER_BOUND: Final = b"\xff" * (LMDB_MAX_KEY_BYTES + 1)
 """Higher than every key of a table."""
 
-BLOCK: Final = 100
+CHECKSUM_BLOCK_ROWS: Final = 100
 """How many rows are verified with a single checksum."""
 
 T = TypeVar("T")
-Columns = tuple[list[bytes], list[bytes]]
+KeyValueColumns = tuple[list[bytes], list[bytes]]
 """The keys of some rows, in ascending order, and their values."""
-Paced = Callable[[Iterator[Any]], Iterator[Any]]
+Throttle = Callable[[Iterator[Any]], Iterator[Any]]
 """Passes on the items that it receives, with or without pauses."""
-Damaged = Callable[[str], DamagedFile]
+CorruptionErrorFactory = Callable[[str], CorruptIndexFileError]
 """Creates the error for a damaged file, from the description of the damage."""
 
 
-class Table:
-    """One table in a transaction. Its keys have 1 to `KEY_LIMIT` - 1 bytes.
+class ChecksummedTable:
+    """One table in a transaction. Its keys have 1 to `LMDB_MAX_KEY_BYTES` - 1 bytes.
 
     Each row ends with a checksum, which is verified when the row is read. If a key or the position
     of a row is damaged, a search may fail to find the row. But in this case, the damage is right
@@ -74,61 +79,61 @@ class Table:
     a range, the two rows before and after that place are also checked: they must be intact and in
     order.
 
-    All methods that read raise `DamagedFile`.
+    All methods that read raise `CorruptIndexFileError`.
     """
 
-    def __init__(self, tables: Tables, name: str, db: Any) -> None:
+    def __init__(self, tables: IndexTransaction, name: str, db: Any) -> None:
         self._txn = tables.txn
         self._db = db
         self._seed = crc32(name.encode())  # this also detects rows that belong to another table
-        self._damaged = tables.damaged
-        self._paced = tables.paced
+        self._report_corruption = tables.report_corruption
+        self._throttle = tables.throttle
         self._cursor = tables.txn.cursor(db)
-        self._low = self._high = b""
+        self._gap_start = self._gap_end = b""
         """There are no keys between these two.
 
         This speeds up lookups of new keys, which often follow each other.
         """
 
-    def size(self) -> int:
+    def row_count(self) -> int:
         """Return the number of rows."""
         try:
             return self._txn.stat(self._db)["entries"]
         except lmdb.Error as error:
-            raise self._damaged(str(error)) from error
+            raise self._report_corruption(str(error)) from error
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None if it does not exist."""
-        if self._low < key < self._high:
+        if self._gap_start < key < self._gap_end:
             return None
         try:
-            found: bytes | None = self._txn.get(key, None, self._db)
+            stored: bytes | None = self._txn.get(key, None, self._db)
         except lmdb.Error as error:
-            raise self._damaged(str(error)) from error
-        if found is None:
-            low, high = self._neighbours(key)
+            raise self._report_corruption(str(error)) from error
+        if stored is None:
+            low, high = self._verify_neighbors(key)
             if high == key:
-                raise self._damaged("a row is in the wrong place")
-            self._low, self._high = low, high
+                raise self._report_corruption("a row is in the wrong place")
+            self._gap_start, self._gap_end = low, high
             return None
-        if crc32(key + found, self._seed) != _SOUND:
-            raise self._damaged(WRONG_CHECKSUM)
-        return found[:-_SUM]
+        if crc32(key + stored, self._seed) != _CRC_RESIDUE:
+            raise self._report_corruption(WRONG_CHECKSUM_REASON)
+        return stored[:-_CHECKSUM_BYTES]
 
-    def _sound(self, row: Item) -> Item:
+    def _verify_row(self, row: KeyValuePair) -> KeyValuePair:
         """Return a row without its checksum, after verifying it."""
         key, value = row
-        if crc32(key + value, self._seed) != _SOUND:
-            raise self._damaged(WRONG_CHECKSUM)
-        return key, value[:-_SUM]
+        if crc32(key + value, self._seed) != _CRC_RESIDUE:
+            raise self._report_corruption(WRONG_CHECKSUM_REASON)
+        return key, value[:-_CHECKSUM_BYTES]
 
-    def _neighbours(self, key: bytes) -> tuple[bytes, bytes]:
+    def _verify_neighbors(self, key: bytes) -> tuple[bytes, bytes]:
         """Return the last key below ``key``, and the first one from ``key`` on, after checking
         these rows."""
-        low, high, in_order, cursor = b"", _BEYOND, True, self._cursor
+        low, high, in_order, cursor = b"", _KEY_UPPER_BOUND, True, self._cursor
         try:
-            if self._go(cursor, key):
-                high = self._sound(cursor.item())[0]
+            if self._seek(cursor, key):
+                high = self._verify_row(cursor.item())[0]
                 in_order = key <= high
                 if cursor.next():
                     in_order = in_order and high < cursor.key()
@@ -137,200 +142,213 @@ class Table:
             else:
                 found = cursor.last()
             if found:
-                low = self._sound(cursor.item())[0]
+                low = self._verify_row(cursor.item())[0]
                 in_order = in_order and (not cursor.prev() or cursor.key() < low)
         except lmdb.Error as error:
-            raise self._damaged(str(error)) from error
+            raise self._report_corruption(str(error)) from error
         # An empty key means the start of the table. In this case, ``low`` is also empty, because
         # nothing comes before it.
         if not in_order or low >= key > b"":
-            raise self._damaged("rows are out of order")
+            raise self._report_corruption("rows are out of order")
         return low, high
 
-    def _go(self, cursor: Any, key: bytes) -> bool:
+    def _seek(self, cursor: Any, key: bytes) -> bool:
         """Move to the first row at or after a key. Return false if there is none."""
         # LMDB does not support longer keys, and the table contains none.
-        found: bool = cursor.set_range(key[:KEY_LIMIT])
-        if found and len(key) > KEY_LIMIT and cursor.key() < key:
+        found: bool = cursor.set_range(key[:LMDB_MAX_KEY_BYTES])
+        if found and len(key) > LMDB_MAX_KEY_BYTES and cursor.key() < key:
             found = cursor.next()
         return found
 
-    def last_up_to(self, key: bytes) -> tuple[Item, bytes | None]:
+    def find_floor_row(self, key: bytes) -> tuple[KeyValuePair, bytes | None]:
         """Return the last row up to a key, and the key of the row after it (None if there is none).
 
         There must be such a row.
         """
-        cursor, after = self._cursor, None
+        cursor, next_key = self._cursor, None
         try:
             # There are no possible keys between ``key`` and this one.
             if cursor.set_range(key + b"\0"):
-                after = self._sound(cursor.item())[0]
+                next_key = self._verify_row(cursor.item())[0]
                 found = cursor.prev()
             else:
                 found = cursor.last()
             if found:
-                return self._sound(cursor.item()), after
+                return self._verify_row(cursor.item()), next_key
         except lmdb.Error as error:
-            raise self._damaged(str(error)) from error
-        raise self._damaged("the first row is missing")
+            raise self._report_corruption(str(error)) from error
+        raise self._report_corruption("the first row is missing")
 
-    def rows(self, start: bytes, end: bytes | None, most: int) -> Columns:
-        """Return the first rows with start <= key < end (None: no upper limit), at most `most`."""
-        self._neighbours(start)
+    def read_rows(self, start: bytes, end: bytes | None, limit: int) -> KeyValueColumns:
+        """Return the first rows with start <= key < end (None: no upper limit), at most `limit`."""
+        self._verify_neighbors(start)
         cursor = self._txn.cursor(self._db)
-        items = cursor.iternext() if self._go(cursor, start) else iter(())
-        found: list[Item] = []
-        wanted = min(FIRST, most + 1)
-        while len(found) <= most:
-            some = _taken(items, min(wanted, most + 1 - len(found)), self._damaged)
-            found += some
+        items = cursor.iternext() if self._seek(cursor, start) else iter(())
+        rows: list[KeyValuePair] = []
+        chunk_size = min(INITIAL_READ_ROWS, limit + 1)
+        while len(rows) <= limit:
+            chunk = _read_cursor_rows(
+                items, min(chunk_size, limit + 1 - len(rows)), self._report_corruption
+            )
+            rows += chunk
             # Read one more row than needed, to verify that the last ones are in the right place.
-            if len(some) < wanted or (end is not None and found[-2:][0][0] >= end):
+            if len(chunk) < chunk_size or (end is not None and rows[-2:][0][0] >= end):
                 break
-            wanted *= 4
-        keys, values = self._columns(found)
-        last = min(most, len(keys) if end is None else bisect_left(keys, end))
-        return (keys, values) if last == len(keys) else (keys[:last], values[:last])
+            chunk_size *= 4
+        keys, values = self._verify_and_split_rows(rows)
+        count = min(limit, len(keys) if end is None else bisect_left(keys, end))
+        return (keys, values) if count == len(keys) else (keys[:count], values[:count])
 
-    def last_rows(self, start: bytes, end: bytes | None, most: int) -> Columns:
-        """Like `rows`, but return the last rows of the range, also in ascending order."""
+    def read_last_rows(self, start: bytes, end: bytes | None, limit: int) -> KeyValueColumns:
+        """Like `read_rows`, but return the last rows of the range, also in ascending order."""
         cursor = self._txn.cursor(self._db)
-        border = _BEYOND if end is None else end
-        self._neighbours(border)
-        some = cursor.prev() if self._go(cursor, border) else cursor.last()
-        found = _taken(cursor.iterprev(), most + 1, self._damaged) if some else []
-        found.reverse()
-        keys, values = self._columns(found)
-        first = max(bisect_left(keys, start), len(keys) - most)
+        upper_bound = _KEY_UPPER_BOUND if end is None else end
+        self._verify_neighbors(upper_bound)
+        has_rows = cursor.prev() if self._seek(cursor, upper_bound) else cursor.last()
+        rows = (
+            _read_cursor_rows(cursor.iterprev(), limit + 1, self._report_corruption)
+            if has_rows
+            else []
+        )
+        rows.reverse()
+        keys, values = self._verify_and_split_rows(rows)
+        first = max(bisect_left(keys, start), len(keys) - limit)
         return keys[first:], values[first:]
 
-    def _columns(self, rows: list[Item]) -> Columns:
+    def _verify_and_split_rows(self, rows: list[KeyValuePair]) -> KeyValueColumns:
         """Return the keys of some rows, and their values without checksums."""
         cells = list(chain.from_iterable(rows))
         keys, values = cells[::2], cells[1::2]
-        summed = 0
+        verified = 0
         # Ranges have thousands of rows, so this avoids a Python loop over them.
-        if len(rows) >= BLOCK and len(set(map(len, keys))) == len(set(map(len, values))) == 1:
-            expected = sum_of_block(self._seed, len(keys[0]) + len(values[0]))
-            while summed + BLOCK <= len(rows):
-                block = b"".join(cells[2 * summed : 2 * (summed + BLOCK)])
+        if (
+            len(rows) >= CHECKSUM_BLOCK_ROWS
+            and len(set(map(len, keys))) == len(set(map(len, values))) == 1
+        ):
+            expected = compute_expected_block_crc(self._seed, len(keys[0]) + len(values[0]))
+            while verified + CHECKSUM_BLOCK_ROWS <= len(rows):
+                block = b"".join(cells[2 * verified : 2 * (verified + CHECKSUM_BLOCK_ROWS)])
                 if crc32(block, self._seed) != expected:
-                    raise self._damaged(WRONG_CHECKSUM)
-                summed += BLOCK
-        rest = map(add, keys[summed:], values[summed:])
-        if not {_SOUND}.issuperset(map(crc32, rest, repeat(self._seed))):
-            raise self._damaged(WRONG_CHECKSUM)
+                    raise self._report_corruption(WRONG_CHECKSUM_REASON)
+                verified += CHECKSUM_BLOCK_ROWS
+        remaining = map(add, keys[verified:], values[verified:])
+        if not {_CRC_RESIDUE}.issuperset(map(crc32, remaining, repeat(self._seed))):
+            raise self._report_corruption(WRONG_CHECKSUM_REASON)
         self._check_order(keys)
-        return keys, [value[:-_SUM] for value in values]
+        return keys, [value[:-_CHECKSUM_BYTES] for value in values]
 
     def _check_order(self, keys: Sequence[bytes]) -> None:
         if not all(map(lt, keys, islice(keys, 1, None))):
-            raise self._damaged("rows are out of order")
+            raise self._report_corruption("rows are out of order")
 
-    def count(self, start: bytes, end: bytes | None, most: int) -> int:
-        """Return how many rows `rows` would return.
+    def count(self, start: bytes, end: bytes | None, limit: int) -> int:
+        """Return how many rows `read_rows` would return.
 
         This is faster, because it verifies only the ends.
         """
-        self._neighbours(start)
+        self._verify_neighbors(start)
         if end is not None:
-            self._neighbours(end)
-        return len(self.keys(start, end, most))
+            self._verify_neighbors(end)
+        return len(self.read_keys(start, end, limit))
 
-    def keys(self, start: bytes, end: bytes | None, most: int) -> list[bytes]:
-        """Return the keys of `rows`, without verifying their checksums."""
+    def read_keys(self, start: bytes, end: bytes | None, limit: int) -> list[bytes]:
+        """Return the keys of `read_rows`, without verifying their checksums."""
         # Verifying the checksums of all rows made the first count of a range take six times as
         # long.
         cursor = self._txn.cursor(self._db)
-        keys = cursor.iternext(values=False) if self._go(cursor, start) else iter(())
-        found: list[bytes] = []
-        wanted = min(FIRST, most)
-        while len(found) < most:
+        keys = cursor.iternext(values=False) if self._seek(cursor, start) else iter(())
+        result: list[bytes] = []
+        chunk_size = min(INITIAL_READ_ROWS, limit)
+        while len(result) < limit:
             try:
-                some = list(islice(keys, min(wanted, most - len(found))))
+                chunk = list(islice(keys, min(chunk_size, limit - len(result))))
             except lmdb.Error as error:
-                raise self._damaged(str(error)) from error
-            found += some
-            if len(some) < wanted or (end is not None and some[-1] >= end):
+                raise self._report_corruption(str(error)) from error
+            result += chunk
+            if len(chunk) < chunk_size or (end is not None and chunk[-1] >= end):
                 break
-            wanted *= 4
-        self._check_order(found)
-        return found if end is None else found[: bisect_left(found, end)]
+            chunk_size *= 4
+        self._check_order(result)
+        return result if end is None else result[: bisect_left(result, end)]
 
-    def chunks(self, start: bytes = b"", end: bytes | None = None) -> Iterator[list[Item]]:
+    def iter_chunks(
+        self, start: bytes = b"", end: bytes | None = None
+    ) -> Iterator[list[KeyValuePair]]:
         """Iterate over the rows of a range in chunks.
 
         Rows that were already returned can be deleted.
         """
-        return self._paced(self._chunks(start, end))
+        return self._throttle(self._iter_chunks(start, end))
 
-    def _chunks(self, start: bytes, end: bytes | None) -> Iterator[list[Item]]:
-        while rows := list(zip(*self.rows(start, end, CHUNK), strict=True)):
+    def _iter_chunks(self, start: bytes, end: bytes | None) -> Iterator[list[KeyValuePair]]:
+        while rows := list(zip(*self.read_rows(start, end, READ_CHUNK_ROWS), strict=True)):
             yield rows
             start = rows[-1][0] + b"\0"
 
-    def put(self, rows: Iterable[Item], *, ascending: bool = False) -> None:
+    def put(self, rows: Iterable[KeyValuePair], *, ascending: bool = False) -> None:
         """Write rows. If they are in ascending order and above all existing ones, set
         ``ascending``, which is faster and uses less space."""
         seed = self._seed
         # The new rows may be between the two keys that `get` has saved.
-        self._low = self._high = b""
-        for some in self._paced(cut(iter(rows), PIECE)):
-            summed = [
-                (key, value + crc32(key + value, seed).to_bytes(_SUM, "little"))
-                for key, value in some
+        self._gap_start = self._gap_end = b""
+        for chunk in self._throttle(split_into_chunks(iter(rows), WRITE_CHUNK_ROWS)):
+            stored = [
+                (key, value + crc32(key + value, seed).to_bytes(_CHECKSUM_BYTES, "little"))
+                for key, value in chunk
             ]
-            put_items(self._txn, self._db, summed, ascending=ascending)
+            put_items(self._txn, self._db, stored, ascending=ascending)
 
     def delete(self, keys: Iterable[bytes]) -> None:
         """Delete the rows with these keys, if they exist."""
         db, delete = self._db, self._txn.delete
-        for some in self._paced(cut(iter(keys), PIECE)):
-            for key in some:
+        for chunk in self._throttle(split_into_chunks(iter(keys), WRITE_CHUNK_ROWS)):
+            for key in chunk:
                 delete(key, db=db)
 
 
-def _taken(items: Iterator[Item], most: int, damaged: Damaged) -> list[Item]:
-    """Return the next rows of a cursor, at most `most`."""
+def _read_cursor_rows(
+    items: Iterator[KeyValuePair], limit: int, report_corruption: CorruptionErrorFactory
+) -> list[KeyValuePair]:
+    """Return the next rows of a cursor, at most `limit`."""
     try:
-        return list(islice(items, most))
+        return list(islice(items, limit))
     except lmdb.Error as error:
-        raise damaged(str(error)) from error
+        raise report_corruption(str(error)) from error
 
 
 @lru_cache(256)
-def sum_of_block(seed: int, size: int) -> int:
-    """Return the CRC-32 of `BLOCK` valid rows of `size` bytes each.
+def compute_expected_block_crc(seed: int, size: int) -> int:
+    """Return the CRC-32 of `CHECKSUM_BLOCK_ROWS` valid rows of `size` bytes each.
 
     This does not depend on their content, because the checksum after each row depends only on the
     length. If one row is damaged, the difference remains until the end of the block.
     """
-    content = bytes(size - _SUM)
-    row = content + crc32(content, seed).to_bytes(_SUM, "little")
-    return crc32(row * BLOCK, seed)
+    content = bytes(size - _CHECKSUM_BYTES)
+    row = content + crc32(content, seed).to_bytes(_CHECKSUM_BYTES, "little")
+    return crc32(row * CHECKSUM_BLOCK_ROWS, seed)
 
 
-def new_id() -> bytes:
+def generate_random_id() -> bytes:
     """Return eight random bytes, as a unique ID."""
     return os.urandom(8)
 
 
-class Tables:
+class IndexTransaction:
     """All tables in one transaction."""
 
     def __init__(
         self,
         txn: lmdb.Transaction[bytes],
         dbs: dict[str, Any],
-        damaged: Damaged,
-        paced: Paced = iter,
+        report_corruption: CorruptionErrorFactory,
+        throttle: Throttle = iter,
     ) -> None:
         self.txn = txn
-        self.damaged = damaged
-        self.paced = paced
-        self._tables = {name: Table(self, name, db) for name, db in dbs.items()}
+        self.report_corruption = report_corruption
+        self.throttle = throttle
+        self._tables = {name: ChecksummedTable(self, name, db) for name, db in dbs.items()}
 
-    def __getitem__(self, name: str) -> Table:
+    def __getitem__(self, name: str) -> ChecksummedTable:
         return self._tables[name]
 
     def close(self) -> None:
@@ -338,56 +356,56 @@ class Tables:
         self.txn.abort()
 
 
-def cut(items: Iterator[T], size: int) -> Iterator[list[T]]:
+def split_into_chunks(items: Iterator[T], size: int) -> Iterator[list[T]]:
     """Split ``items`` into lists of `size` items."""
-    while some := list(islice(items, size)):
-        yield some
+    while chunk := list(islice(items, size)):
+        yield chunk
 
 
-class Pinned:
-    """Preserves the current content of the file, for `Image`."""
+class PinnedReadTransaction:
+    """Preserves the current content of the file, for `RawFileCopy`."""
 
     def __init__(self, env: lmdb.Environment) -> None:
         self._txn = env.begin()
 
-    def number(self) -> int:
+    def txn_id(self) -> int:
         try:
             return self._txn.id()
         except lmdb.Error as error:
-            raise ViewLostError("the file was closed before its reader had finished") from error
+            raise ViewClosedError("the file was closed before its reader had finished") from error
 
     def close(self) -> None:
         with suppress(lmdb.Error):  # closing the file also ends it
             self._txn.abort()
 
 
-class DerivedFile:
+class DerivedIndexFile:
     """The file at `path`. It belongs to a backend, which closes it.
 
-    Another member can send its own file, which is stored at ``spare`` until it is used. It fits any
+    Another member can send its own file, which is stored at ``received_path`` until it is used. It fits any
     database with the same records.
 
-    If there is an event loop, hold ``lock`` while using the file's thread. ``on_damage`` is called
-    on the event loop after a `DamagedFile`, unless the file has been rebuilt since.
+    If there is an event loop, hold ``lock`` while using the file's thread. ``on_corruption`` is called
+    on the event loop after a `CorruptIndexFileError`, unless the file has been rebuilt since.
     """
 
     def __init__(
         self,
         path: Path,
         loop: asyncio.AbstractEventLoop | None,
-        on_damage: Callable[[DamagedFile], None],
+        on_corruption: Callable[[CorruptIndexFileError], None],
     ) -> None:
         self.path = path
-        self.spare = path.with_name("received-" + path.name)
+        self.received_path = path.with_name("received-" + path.name)
         self.lock = asyncio.Lock()
         self._loop = loop
-        self._on_damage = on_damage
+        self._on_corruption = on_corruption
         self._env: lmdb.Environment | None = None
         self._dbs: dict[str, Any] = {}
-        self._view: Tables | None = None
+        self._view: IndexTransaction | None = None
         self._executor = ThreadPool(1, "kvorum-index")
         self._closing = False
-        self.is_late: Callable[[], bool] = lambda: False
+        self.is_backlogged: Callable[[], bool] = lambda: False
         """Whether there is so much to write that the work should continue without pauses."""
         self.on_close: Callable[[], None] = lambda: None
         """Called before the file is closed or replaced."""
@@ -403,38 +421,38 @@ class DerivedFile:
         """
         if self._env is not None:
             return True
-        while self.path.exists() or self.take_spare():
+        while self.path.exists() or self.install_received_file():
             try:
                 # Accessing a page beyond the end of the file would make LMDB kill the process.
-                if self.path.stat().st_size >= image_size(self.path):
-                    self._open(tables, new=False)
+                if self.path.stat().st_size >= read_lmdb_file_size(self.path):
+                    self._open(tables, create=False)
                     return True
             except (BackendError, lmdb.Error):
                 pass  # not an LMDB file, or some of these tables are missing
             self.remove()
         return False
 
-    def join(self, tables: Sequence[str]) -> None:
+    def open_shared(self, tables: Sequence[str]) -> None:
         """Open a file that another process already has open. Raises lmdb.Error."""
-        self._open(tables, new=False)
+        self._open(tables, create=False)
 
     def create(self, tables: Sequence[str]) -> None:
         """Create a new file with these tables, replacing the existing one. Raises BackendError."""
         self.remove()
         try:
             self.path.touch(mode=0o600)
-            self._open(tables, new=True)
+            self._open(tables, create=True)
             fsync_directory(self.path.parent)
         except (lmdb.Error, OSError) as error:
             raise BackendError(f"cannot create {self.path}: {error}") from error
 
-    def _open(self, tables: Sequence[str], *, new: bool) -> None:
-        self._env = env = open_environment(self.path, MAP_SIZE, len(tables))
+    def _open(self, tables: Sequence[str], *, create: bool) -> None:
+        self._env = env = open_environment(self.path, MAP_BYTES, len(tables))
         # The handles become valid only when a write transaction has ended.
         with env.begin(write=True) as txn:
-            self._dbs = {name: env.open_db(name.encode(), txn, create=new) for name in tables}
+            self._dbs = {name: env.open_db(name.encode(), txn, create=create) for name in tables}
 
-    def view(self) -> Tables:
+    def refresh_view(self) -> IndexTransaction:
         """Return the current tables, for the event loop. This closes the previous view.
 
         Raises BackendError if the file is closed, and DamagedFile if LMDB cannot read it.
@@ -445,55 +463,61 @@ class DerivedFile:
         if self._view is not None:
             self._view.close()
         try:
-            self._view = Tables(self._env.begin(), self._dbs, self.damaged)
-        except DAMAGED as error:
-            raise self.damaged(str(error)) from error
+            self._view = IndexTransaction(self._env.begin(), self._dbs, self.report_corruption)
+        except LMDB_CORRUPTION_ERRORS as error:
+            raise self.report_corruption(str(error)) from error
         return self._view
 
-    def write(self, work: Callable[[Tables], T], *, paced: bool = False) -> T:
-        """Run `work` in one transaction, and sync it. ``paced`` adds pauses for other threads.
+    def write(self, func: Callable[[IndexTransaction], T], *, throttled: bool = False) -> T:
+        """Run `func` in one transaction, and sync it. ``throttled`` adds pauses for other threads.
 
         Raises BackendError if the file could not be written or was closed. In this case, nothing
         has changed.
         """
-        result = self._do(work, paced, write=True)
-        self._fill_up()
+        result = self._run_transaction(func, throttled, write=True)
+        self._extend_file()
         return result
 
-    def read(self, work: Callable[[Tables], T], *, paced: bool = False) -> T:
-        """Run `work`, which only reads, on the current tables. Otherwise the same as `write`."""
-        return self._do(work, paced, write=False)
+    def read(self, func: Callable[[IndexTransaction], T], *, throttled: bool = False) -> T:
+        """Run `func`, which only reads, on the current tables. Otherwise the same as `write`."""
+        return self._run_transaction(func, throttled, write=False)
 
-    def _do(self, work: Callable[[Tables], T], paced: bool, *, write: bool) -> T:
+    def _run_transaction(
+        self, func: Callable[[IndexTransaction], T], throttled: bool, *, write: bool
+    ) -> T:
         assert self._env is not None, f"{self.path} is not open"
         try:
             txn = self._env.begin(write=write)
             try:
-                result = work(Tables(txn, self._dbs, self.damaged, self.pace(paced)))
+                result = func(
+                    IndexTransaction(
+                        txn, self._dbs, self.report_corruption, self.get_throttle(throttled)
+                    )
+                )
                 txn.commit()
             except BaseException:
                 txn.abort()
                 raise
-        except DAMAGED as error:
-            raise self.damaged(str(error)) from error
+        except LMDB_CORRUPTION_ERRORS as error:
+            raise self.report_corruption(str(error)) from error
         except lmdb.Error as error:
             raise BackendError(f"cannot use {self.path}: {error}") from error
         return result
 
-    def writes(self) -> int:
+    def count_commits(self) -> int:
         """Return how many transactions have changed the file since it was created."""
         return 0 if self._env is None else int(self._env.info()["last_txnid"])
 
-    def pace(self, paced: bool) -> Paced:
-        """Return the function that adds pauses to work in the file's thread, if `paced` is set."""
-        return self._with_pauses if paced else iter
+    def get_throttle(self, throttled: bool) -> Throttle:
+        """Return the function that adds pauses to work in the file's thread, if `throttled` is set."""
+        return self._throttle if throttled else iter
 
-    def _with_pauses(self, pieces: Iterator[T]) -> Iterator[T]:
-        for piece in with_pauses(pieces, lambda: self.is_late()):
+    def _throttle(self, chunks: Iterator[T]) -> Iterator[T]:
+        for chunk in iter_throttled(chunks, lambda: self.is_backlogged()):
             self.check_open()
-            yield piece
+            yield chunk
 
-    def _fill_up(self) -> None:
+    def _extend_file(self) -> None:
         """Extend the file to the length that LMDB expects, because it may not have written free
         pages at the end.
 
@@ -504,7 +528,7 @@ class DerivedFile:
         if self.path.stat().st_size < size:
             os.truncate(self.path, size)
 
-    async def image(self) -> Image[Pinned] | None:
+    async def open_raw_copy(self) -> RawFileCopy[PinnedReadTransaction] | None:
         """Return the current file, to send it to another member, or None if there is none.
 
         The caller must close it. Raises BackendError.
@@ -513,29 +537,31 @@ class DerivedFile:
             env = self._env
             if env is None:
                 return None
-            return await self.in_thread(lambda: Image(self.path, Pinned(env)))
+            return await self.run_in_thread(
+                lambda: RawFileCopy(self.path, PinnedReadTransaction(env))
+            )
 
-    def take_spare(self) -> bool:
+    def install_received_file(self) -> bool:
         """Replace the file with the received one. Return whether there was one.
 
         Data that was read from the old file must no longer be used.
         """
-        if not self.spare.exists():
+        if not self.received_path.exists():
             return False
         self.remove()
-        self.spare.rename(self.path)
+        self.received_path.rename(self.path)
         return True
 
-    async def in_thread(self, work: Callable[[], T]) -> T:
-        """Run `work`, which can write, in the file's own thread.
+    async def run_in_thread(self, func: Callable[[], T]) -> T:
+        """Run `func`, which can write, in the file's own thread.
 
         The caller must hold the lock, and must not be canceled.
         """
         assert self._loop is not None, "without a loop there is no thread"
         self.check_open()
-        return await self._loop.run_in_executor(self._executor, work)
+        return await self._loop.run_in_executor(self._executor, func)
 
-    def forget_dead_readers(self) -> None:
+    def clear_stale_readers(self) -> None:
         """Free the pages that belong to the view of a killed process."""
         if self._env is not None:
             self._env.reader_check()
@@ -545,17 +571,21 @@ class DerivedFile:
         if self._closing:
             raise BackendError(f"{self.path} is closed")
 
-    def damaged(self, why: str) -> DamagedFile:
+    def report_corruption(self, reason: str) -> CorruptIndexFileError:
         """Discard the file, and return the error to raise. This can be called from any thread."""
         self.path.unlink(missing_ok=True)
-        error = DamagedFile(f"{self.path} was damaged, and the next start rebuilds it", why)
+        error = CorruptIndexFileError(
+            f"{self.path} was damaged, and the next start rebuilds it", reason
+        )
         if self._loop is not None and not self._closing:
-            self._loop.call_soon_threadsafe(self._report, self._env, error)
+            self._loop.call_soon_threadsafe(self._notify_corruption, self._env, error)
         return error
 
-    def _report(self, env: lmdb.Environment | None, error: DamagedFile) -> None:
+    def _notify_corruption(
+        self, env: lmdb.Environment | None, error: CorruptIndexFileError
+    ) -> None:
         if env is self._env:
-            self._on_damage(error)
+            self._on_corruption(error)
 
     def remove(self) -> None:
         """Close and delete the file. Data that was read from it must no longer be used."""

@@ -5,31 +5,31 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from kvorum.common.errors import FatalCorruption
+from kvorum.common.errors import FatalCorruptionError
 
-WRONG_CHECKSUM: Final = "a row has a wrong checksum"
+WRONG_CHECKSUM_REASON: Final = "a row has a wrong checksum"
 
 
 class BackendError(Exception):
     """The base class of all backend errors."""
 
 
-class OpenError(BackendError):
+class DatabaseOpenError(BackendError):
     """Raised when the database file cannot be opened.
 
     The message contains the path and the reason.
     """
 
 
-class LockedError(OpenError):
+class DatabaseLockedError(DatabaseOpenError):
     """Raised when another process has the database file open. The caller can retry later."""
 
 
-class CorruptError(OpenError, FatalCorruption):
+class CorruptDatabaseError(DatabaseOpenError, FatalCorruptionError):
     """Raised when the file is damaged or is not a database."""
 
 
-class CorruptRecord(BackendError):
+class CorruptRecordError(BackendError):
     """Raised when the records of some ``revisions`` have wrong checksums.
 
     This must never become an `EtcdError` while an entry is applied: the other members do not see
@@ -38,8 +38,8 @@ class CorruptRecord(BackendError):
 
     def __init__(self, revisions: Sequence[bytes]) -> None:
         main = int.from_bytes(revisions[0][:8], "big")
-        more = f" and {len(revisions) - 1} more are" if len(revisions) > 1 else " is"
-        super().__init__(f"the record of revision {main}{more} damaged")
+        suffix = f" and {len(revisions) - 1} more are" if len(revisions) > 1 else " is"
+        super().__init__(f"the record of revision {main}{suffix} damaged")
         self.revisions = revisions
 
 
@@ -50,7 +50,7 @@ class CommitError(BackendError):
     """
 
 
-class DamagedCommit(CommitError, CorruptError):
+class CommitCorruptionError(CommitError, CorruptDatabaseError):
     """Raised when a commit failed because the database is damaged."""
 
 
@@ -58,7 +58,7 @@ class DefragError(BackendError):
     """Raised when a defragmentation failed or was canceled. The database has not changed."""
 
 
-class DamagedFile(BackendError, FatalCorruption):
+class CorruptIndexFileError(BackendError, FatalCorruptionError):
     """Raised when a file that was built from the database is damaged. The file was deleted and the
     member must stop. The next start rebuilds the file.
 
@@ -66,10 +66,10 @@ class DamagedFile(BackendError, FatalCorruption):
     Other signs, such as rows out of order, may be those of an outdated page.
     """
 
-    def __init__(self, problem: str, why: str) -> None:
-        super().__init__(f"{problem}: {why}")
-        self.is_harmless = why == WRONG_CHECKSUM
+    def __init__(self, message: str, reason: str) -> None:
+        super().__init__(f"{message}: {reason}")
+        self.is_harmless = reason == WRONG_CHECKSUM_REASON
 
 
-class ViewLostError(BackendError):
+class ViewClosedError(BackendError):
     """Raised when a read view ends too early, because the backend was closed or had to grow."""

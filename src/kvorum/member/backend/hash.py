@@ -9,54 +9,57 @@ from typing import Final, TypeVar
 
 import google_crc32c
 
-from kvorum.common.types import Item
-from kvorum.member.backend.bucket import KVORUM_KEYS, Bucket
+from kvorum.common.types import KeyValuePair
+from kvorum.member.backend.bucket import KVORUM_META_KEYS, Bucket
 from kvorum.member.backend.view import ReadView
 
 T = TypeVar("T")
-Skip = Set[tuple[str, bytes]]
+IgnoredKeys = Set[tuple[str, bytes]]
 
-HASH_SKIP: Final[Skip] = frozenset(
-    (Bucket.META, key) for key in (b"consistent_index", b"term", b"storageVersion", *KVORUM_KEYS)
+HASH_IGNORED_KEYS: Final[IgnoredKeys] = frozenset(
+    (Bucket.META, key)
+    for key in (b"consistent_index", b"term", b"storageVersion", *KVORUM_META_KEYS)
 )
 """Keys that are excluded, because their values may differ between members with the same data."""
 
-CHUNK: Final = 512
+HASH_CHUNK_PAIRS: Final = 512
 """How many pairs are hashed between two pauses.
 
 This takes about 0.2 ms, during which no other thread can use the interpreter.
 """
 
 
-def extend(crc: int, items: Iterable[Item]) -> int:
+def extend_crc(crc: int, items: Iterable[KeyValuePair]) -> int:
     """Continue the checksum `crc` with the keys and values of ``items``."""
     return int(google_crc32c.extend(crc, b"".join(chain.from_iterable(items))))
 
 
-def _has_time() -> bool:
+def _always_false() -> bool:
     return False
 
 
-def with_pauses(chunks: Iterable[T], hurries: Callable[[], bool] = _has_time) -> Iterator[T]:
+def iter_throttled(
+    chunks: Iterable[T], is_urgent: Callable[[], bool] = _always_false
+) -> Iterator[T]:
     """Yield the chunks, and after each one pause for as long as its processing took.
 
     Use this in threads that compute, because Python runs only one thread at a time, and the event
-    loop needs time to run. While ``hurries`` returns true, there are no pauses. The event loop
+    loop needs time to run. While ``is_urgent`` returns true, there are no pauses. The event loop
     still runs, but must wait each time until Python takes the interpreter away from this thread.
     """
-    started = time.thread_time()
+    started_at = time.thread_time()
     for chunk in chunks:
         yield chunk
-        if hurries():
-            started = time.thread_time()
+        if is_urgent():
+            started_at = time.thread_time()
             continue
         # Pause for as long as this thread has computed, not counting the time when others had the
         # interpreter.
-        time.sleep(time.thread_time() - started)
-        started = time.thread_time()
+        time.sleep(time.thread_time() - started_at)
+        started_at = time.thread_time()
 
 
-def hash_view(view: ReadView, skip: Skip = HASH_SKIP) -> int:
+def hash_view(view: ReadView, skip: IgnoredKeys = HASH_IGNORED_KEYS) -> int:
     """Return the CRC-32C of the name, keys and values of each bucket, sorted by name.
 
     `skip` contains pairs of bucket and key to exclude.
@@ -68,8 +71,8 @@ def hash_view(view: ReadView, skip: Skip = HASH_SKIP) -> int:
         crc = int(google_crc32c.extend(crc, bucket.encode()))
         ignored = {key for name, key in skip if name == bucket}
         # A view never changes, so writes can continue between two chunks.
-        for chunk in with_pauses(view.chunks(bucket, CHUNK)):
+        for chunk in iter_throttled(view.chunks(bucket, HASH_CHUNK_PAIRS)):
             if ignored:
                 chunk = [item for item in chunk if item[0] not in ignored]
-            crc = extend(crc, chunk)
+            crc = extend_crc(crc, chunk)
     return crc

@@ -21,12 +21,17 @@ from typing import Final
 
 import lmdb
 
-from kvorum.common.types import Item
-from kvorum.member.backend.bucket import Bucket, loaded_item, stored_key
-from kvorum.member.backend.database import DAMAGED
-from kvorum.member.backend.errors import CorruptError
-from kvorum.member.backend.sums import loaded
-from kvorum.member.backend.view import ViewSource, on_corrupt_row, stored_range, stored_rows
+from kvorum.common.types import KeyValuePair
+from kvorum.member.backend.bucket import Bucket, decode_lmdb_item, encode_lmdb_key
+from kvorum.member.backend.database import LMDB_CORRUPTION_ERRORS
+from kvorum.member.backend.errors import CorruptDatabaseError
+from kvorum.member.backend.sums import verify_and_strip_checksums
+from kvorum.member.backend.view import (
+    ViewSource,
+    iter_committed_range,
+    iter_verified_rows,
+    make_corrupt_row_reporter,
+)
 
 MISSING: Final = b"missing"
 """The result for a key that a layer does not contain, because None would mean a delete.
@@ -35,7 +40,7 @@ Compare it using ``is``, because a value may consist of the same bytes.
 """
 
 
-class Layers:
+class BucketWriteBuffer:
     """The layers of one bucket. ``source`` is the database below them."""
 
     def __init__(self, bucket: Bucket, database: ViewSource) -> None:
@@ -55,48 +60,54 @@ class Layers:
             value = self.frozen.get(key, MISSING)
         if value is not MISSING or not key:  # LMDB refuses to search for an empty key
             return None if value is MISSING else value
-        place = stored_key(key)
+        lmdb_key = encode_lmdb_key(key)
         try:
-            stored = txn.get(place, None, self.source.dbs[self.bucket])
-        except (*DAMAGED, lmdb.BadDbiError) as error:
-            why = f"the database {self.source.path} is damaged: {error}"
-            raise self.source.report(CorruptError(why)) from error
+            stored = txn.get(lmdb_key, None, self.source.dbs[self.bucket])
+        except (*LMDB_CORRUPTION_ERRORS, lmdb.BadDbiError) as error:
+            message = f"the database {self.source.path} is damaged: {error}"
+            raise self.source.report_corruption(CorruptDatabaseError(message)) from error
         if stored is None:
             return None
-        corrupt = on_corrupt_row(self.source, self.bucket)
-        return loaded_item(*next(loaded([(place, stored)], corrupt)))[1]
+        on_corrupt = make_corrupt_row_reporter(self.source, self.bucket)
+        return decode_lmdb_item(
+            *next(verify_and_strip_checksums([(lmdb_key, stored)], on_corrupt))
+        )[1]
 
-    def scan(self, txn: lmdb.Transaction[bytes], lo: bytes, hi: bytes | None) -> Iterator[Item]:
+    def scan(
+        self, txn: lmdb.Transaction[bytes], lo: bytes, hi: bytes | None
+    ) -> Iterator[KeyValuePair]:
         """Iterate over the pairs with lo <= key < hi (None: no upper limit), in key order."""
         if self.bucket is Bucket.KEY:
             return self._scan_revisions(txn, lo, hi)
-        stored = stored_range(txn, self.source, self.bucket, lo=lo, hi=hi)
-        changes = self._changes(lo, hi)
+        stored = iter_committed_range(txn, self.source, self.bucket, lo=lo, hi=hi)
+        changes = self._get_uncommitted_writes(lo, hi)
         if not changes:
             return stored
-        fresh = sorted((key, value) for key, value in changes.items() if value is not None)
-        return merge(_without(stored, changes, changes), fresh)
+        uncommitted = sorted((key, value) for key, value in changes.items() if value is not None)
+        return merge(_exclude_keys(stored, changes, changes), uncommitted)
 
     def _scan_revisions(
         self, txn: lmdb.Transaction[bytes], lo: bytes, hi: bytes | None
-    ) -> Iterator[Item]:
+    ) -> Iterator[KeyValuePair]:
         """Like `scan`, for the bucket of revisions."""
-        over, frozen = self.overlay, self.frozen
-        if not over and not frozen:
-            return stored_rows(txn, self.source, self.bucket, lo=lo, hi=hi)
+        overlay, frozen = self.overlay, self.frozen
+        if not overlay and not frozen:
+            return iter_verified_rows(txn, self.source, self.bucket, lo=lo, hi=hi)
         # Find the range in each layer by bisection.
-        fresh = [
+        uncommitted = [
             (rev, value)
-            for revs, layer in ((self.frozen_revs, frozen), (self.revs, over))
+            for revs, layer in ((self.frozen_revs, frozen), (self.revs, overlay))
             for rev in revs[bisect_left(revs, lo) : None if hi is None else bisect_left(revs, hi)]
-            if (value := layer[rev]) is not None and (layer is over or rev not in over)
+            if (value := layer[rev]) is not None and (layer is overlay or rev not in overlay)
         ]
-        fresh.sort()  # a repaired record in the overlay is older than the frozen ones
-        visible = partial(_without, one=over, other=frozen)
-        old = stored_rows(txn, self.source, self.bucket, lo=lo, hi=hi, visible=visible)
-        return merge(old, fresh) if fresh else old
+        uncommitted.sort()  # a repaired record in the overlay is older than the frozen ones
+        visible = partial(_exclude_keys, first=overlay, second=frozen)
+        committed = iter_verified_rows(
+            txn, self.source, self.bucket, lo=lo, hi=hi, row_filter=visible
+        )
+        return merge(committed, uncommitted) if uncommitted else committed
 
-    def _changes(self, lo: bytes, hi: bytes | None) -> dict[bytes, bytes | None]:
+    def _get_uncommitted_writes(self, lo: bytes, hi: bytes | None) -> dict[bytes, bytes | None]:
         """Return the uncommitted writes in a range."""
         if not self.overlay and not self.frozen:
             return {}
@@ -129,7 +140,7 @@ class Layers:
         self.frozen_revs, self.revs = self.revs, []
         return self.frozen
 
-    def landed(self) -> None:
+    def drop_frozen_layer(self) -> None:
         """Drop the frozen layer, which is now in LMDB."""
         assert self.frozen, f"bucket {self.bucket} was not being committed"
         self.frozen, self.frozen_revs = {}, []
@@ -139,10 +150,12 @@ class Layers:
 # watch that catches up would read the whole remaining history for every chunk.
 
 
-def _without(
-    items: Iterator[Item], one: dict[bytes, bytes | None], other: dict[bytes, bytes | None]
-) -> Iterator[Item]:
-    """Iterate over the ``items`` whose key is neither in ``one`` nor in ``other``."""
+def _exclude_keys(
+    items: Iterator[KeyValuePair],
+    first: dict[bytes, bytes | None],
+    second: dict[bytes, bytes | None],
+) -> Iterator[KeyValuePair]:
+    """Iterate over the ``items`` whose key is neither in ``first`` nor in ``second``."""
     for item in items:
-        if item[0] not in one and item[0] not in other:
+        if item[0] not in first and item[0] not in second:
             yield item

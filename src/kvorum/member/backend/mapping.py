@@ -17,12 +17,12 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
-from kvorum.member.backend.errors import OpenError
+from kvorum.member.backend.errors import DatabaseOpenError
 
-MAPS = "/proc/self/maps"
-_CURRENT, _FUTURE, _ON_FAULT = 1, 2, 4
+PROC_MAPS_PATH = "/proc/self/maps"
+_MCL_CURRENT, _MCL_FUTURE, _MCL_ONFAULT = 1, 2, 4
 """Flags of mlockall(2): current mappings, future mappings, and each page from its first use."""
-_EVERYTHING: Final = resource.RLIM_INFINITY
+_UNLIMITED: Final = resource.RLIM_INFINITY
 
 
 def lock_memory() -> None:
@@ -32,39 +32,39 @@ def lock_memory() -> None:
     fail. Raises OpenError if the process does not have permission, or the system is not Linux.
     """
     if sys.platform != "linux":
-        raise OpenError("--memory-mlock requires Linux; start the member without this flag")
+        raise DatabaseOpenError("--memory-mlock requires Linux; start the member without this flag")
     soft, hard = resource.getrlimit(resource.RLIMIT_MEMLOCK)
     # If the limit is 0, only a privileged process can lock memory, and the limit does not apply to
     # it.
-    resource.setrlimit(resource.RLIMIT_MEMLOCK, (hard if hard == _EVERYTHING else 0, hard))
+    resource.setrlimit(resource.RLIMIT_MEMLOCK, (hard if hard == _UNLIMITED else 0, hard))
     libc = ctypes.CDLL(None, use_errno=True)
-    if not libc.mlockall(_CURRENT | _FUTURE | _ON_FAULT):
+    if not libc.mlockall(_MCL_CURRENT | _MCL_FUTURE | _MCL_ONFAULT):
         return
-    why = os.strerror(ctypes.get_errno())
+    reason = os.strerror(ctypes.get_errno())
     resource.setrlimit(resource.RLIMIT_MEMLOCK, (soft, hard))
-    raise OpenError(
-        f"cannot lock memory for --memory-mlock: {why}; to allow it, set LimitMEMLOCK=infinity "
+    raise DatabaseOpenError(
+        f"cannot lock memory for --memory-mlock: {reason}; to allow it, set LimitMEMLOCK=infinity "
         "(systemd) or run ulimit -l unlimited"
     )
 
 
-def release_mapping(inode: int) -> None:
+def release_mapped_pages(inode: int) -> None:
     """Release the mapped pages of the file with this inode number.
 
     No data is lost, because the next read finds the pages in the system's cache. Without ``/proc``,
     this does nothing.
     """
     with suppress(OSError, AttributeError):
-        advise = ctypes.CDLL(None).madvise
-        for start, length in _mappings(inode):
-            advise(ctypes.c_void_p(start), ctypes.c_size_t(length), mmap.MADV_DONTNEED)
+        madvise = ctypes.CDLL(None).madvise
+        for start, length in _iter_file_mappings(inode):
+            madvise(ctypes.c_void_p(start), ctypes.c_size_t(length), mmap.MADV_DONTNEED)
 
 
-def _mappings(inode: int) -> Iterator[tuple[int, int]]:
+def _iter_file_mappings(inode: int) -> Iterator[tuple[int, int]]:
     """Iterate over the address and length of each mapping of the file in this process."""
-    with open(MAPS) as lines:
+    with open(PROC_MAPS_PATH) as lines:
         for line in lines:
-            addresses, _, _, _, number, *_ = line.split(maxsplit=5)
-            if int(number) == inode:
+            addresses, _, _, _, mapped_inode, *_ = line.split(maxsplit=5)
+            if int(mapped_inode) == inode:
                 start, end = (int(address, 16) for address in addresses.split("-"))
                 yield start, end - start

@@ -19,27 +19,27 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvorum.member.backend.errors import CorruptError
+from kvorum.member.backend.errors import CorruptDatabaseError
 
-HEADER: Final = struct.Struct("=QHHI")
-META: Final = struct.Struct("=IIQQI92sQQ")
-MAGIC: Final = 0xBEEFC0DE
-IS_META: Final = 0x08
-SUPPORTED: Final = struct.calcsize("P") == 8
+PAGE_HEADER: Final = struct.Struct("=QHHI")
+META_STRUCT: Final = struct.Struct("=IIQQI92sQQ")
+LMDB_MAGIC: Final = 0xBEEFC0DE
+META_PAGE_FLAG: Final = 0x08
+LAYOUT_SUPPORTED: Final = struct.calcsize("P") == 8
 """Whether this machine's files have the layout above."""
 
-_VERSION: Final = 1
-_IS_BRANCH: Final = 0x01
-_IS_LEAF: Final = 0x02
-_PAGE: Final = struct.Struct("=Q2xHH2x")
-_NODE: Final = struct.Struct("=IHH")
-_TREE: Final = struct.Struct("=32xQQ")
+_DATA_VERSION: Final = 1
+_BRANCH_PAGE_FLAG: Final = 0x01
+_LEAF_PAGE_FLAG: Final = 0x02
+_TREE_PAGE_HEADER: Final = struct.Struct("=Q2xHH2x")
+_NODE_HEADER: Final = struct.Struct("=IHH")
+_TREE_STRUCT: Final = struct.Struct("=32xQQ")
 _NO_PAGE: Final = (1 << 64) - 1
 _MAX_DEPTH: Final = 32
 """LMDB's own limit. A deeper tree contains a cycle."""
 
 
-class Meta(NamedTuple):
+class MetaPage(NamedTuple):
     """The fields of a meta page. ``transaction`` is the number of the commit that wrote it."""
 
     magic: int
@@ -56,113 +56,117 @@ class Meta(NamedTuple):
         return (self.last_page + 1) * self.page_size
 
 
-def newest_meta(fd: int) -> Meta | None:
+def read_newest_meta_page(fd: int) -> MetaPage | None:
     """Return the meta page of the last commit, which LMDB would use, or None if one is damaged."""
-    first = _meta_at(fd, 0)
+    first = _read_meta_page(fd, 0)
     if first is None:
         return None
     # The second meta is on page 1, so its offset is the page size.
-    second = _meta_at(fd, first.page_size)
+    second = _read_meta_page(fd, first.page_size)
     if second is None or second.page_size != first.page_size:
         return None
     return first if first.transaction >= second.transaction else second
 
 
-def _meta_at(fd: int, offset: int) -> Meta | None:
+def _read_meta_page(fd: int, offset: int) -> MetaPage | None:
     """Return the meta page at ``offset``, or None if there is none."""
-    data = os.pread(fd, HEADER.size + META.size, offset)
-    if len(data) < HEADER.size + META.size:
+    data = os.pread(fd, PAGE_HEADER.size + META_STRUCT.size, offset)
+    if len(data) < PAGE_HEADER.size + META_STRUCT.size:
         return None
-    flags = HEADER.unpack_from(data)[2]
-    meta = Meta._make(META.unpack_from(data, HEADER.size))
-    is_valid = (meta.magic, meta.version) == (MAGIC, _VERSION) and flags & IS_META
+    flags = PAGE_HEADER.unpack_from(data)[2]
+    meta = MetaPage._make(META_STRUCT.unpack_from(data, PAGE_HEADER.size))
+    is_valid = (meta.magic, meta.version) == (LMDB_MAGIC, _DATA_VERSION) and flags & META_PAGE_FLAG
     return meta if is_valid and meta.page_size else None
 
 
 def count_rows(path: Path) -> int:
     """Return the number of rows in all tables of a file. Raises CorruptError, OSError."""
-    with closing(_Pages(path)) as pages:
-        return sum(rows for _, rows, _ in pages.tables())
+    with closing(_PageReader(path)) as reader:
+        return sum(rows for _, rows, _ in reader.iter_tables())
 
 
-def check_headers(path: Path, limits: dict[bytes, int]) -> None:
+def check_page_headers(path: Path, limits: dict[bytes, int]) -> None:
     """Raise CorruptError unless the pages of all tables have valid headers. For the tables in
     ``limits``, only the pages with that many rows at the end are read. Raises OSError."""
-    with closing(_Pages(path)) as pages:
-        for name, rows, root in (*pages.tables(), (b"", *pages.free_list)):
+    with closing(_PageReader(path)) as reader:
+        for name, rows, root in (*reader.iter_tables(), (b"", *reader.free_list)):
             remaining = limits.get(name, rows)
-            for _, count in pages.leaves(root):
+            for _, count in reader.iter_leaves(root):
                 remaining -= count
                 if remaining < 0:
                     break
 
 
-def small_value(path: Path, table: bytes, key: bytes) -> bytes | None:
+def read_inline_value(path: Path, table: bytes, key: bytes) -> bytes | None:
     """Return a value that fits into its page, as it is stored, or None if the key is missing. This
     reads the whole table. Raises CorruptError, OSError."""
-    with closing(_Pages(path)) as pages:
-        root = next((root for name, _, root in pages.tables() if name == table), _NO_PAGE)
-        for page, count in pages.leaves(root):
-            for size, found, start in _nodes(page, count):
-                if found == key:
+    with closing(_PageReader(path)) as reader:
+        root = next((root for name, _, root in reader.iter_tables() if name == table), _NO_PAGE)
+        for page, count in reader.iter_leaves(root):
+            for size, node_key, start in _parse_nodes(page, count):
+                if node_key == key:
                     return page[start : start + size]
     return None
 
 
-class _Pages:
+class _PageReader:
     """An open file that nobody writes to. All methods raise CorruptError."""
 
     def __init__(self, path: Path) -> None:
         self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        meta = newest_meta(self._fd)
+        meta = read_newest_meta_page(self._fd)
         if meta is None:
             self.close()
-            raise CorruptError("it does not start like an LMDB file")
+            raise CorruptDatabaseError("it does not start like an LMDB file")
         self._meta = meta
         trees = bytes(4) + meta.trees
-        self.free_list = _TREE.unpack_from(trees)
-        self._tables_root = _TREE.unpack_from(trees, _TREE.size)[1]
+        self.free_list = _TREE_STRUCT.unpack_from(trees)
+        self._tables_root = _TREE_STRUCT.unpack_from(trees, _TREE_STRUCT.size)[1]
 
     def close(self) -> None:
         os.close(self._fd)
 
-    def tables(self) -> Iterator[tuple[bytes, int, int]]:
+    def iter_tables(self) -> Iterator[tuple[bytes, int, int]]:
         """Yield the name, the number of rows and the root page of each table."""
-        for page, count in self.leaves(self._tables_root):
-            for _, key, end in _nodes(page, count):
-                if end + _TREE.size > len(page):
-                    raise CorruptError("the list of tables is damaged")
-                rows, root = _TREE.unpack_from(page, end)
+        for page, count in self.iter_leaves(self._tables_root):
+            for _, key, end in _parse_nodes(page, count):
+                if end + _TREE_STRUCT.size > len(page):
+                    raise CorruptDatabaseError("the list of tables is damaged")
+                rows, root = _TREE_STRUCT.unpack_from(page, end)
                 yield key, rows, root
 
-    def leaves(self, number: int, depth: int = 0) -> Iterator[tuple[bytes, int]]:
+    def iter_leaves(self, page_number: int, depth: int = 0) -> Iterator[tuple[bytes, int]]:
         """Yield the leaves below a page with their numbers of rows, from last to first."""
-        if number == _NO_PAGE and not depth:
+        if page_number == _NO_PAGE and not depth:
             return
         size = self._meta.page_size
-        page = os.pread(self._fd, size, number * size) if number <= self._meta.last_page else b""
+        page = (
+            os.pread(self._fd, size, page_number * size)
+            if page_number <= self._meta.last_page
+            else b""
+        )
         if len(page) < size or depth > _MAX_DEPTH:
-            raise CorruptError(f"page {number} is missing")
-        own_number, flags, end = _PAGE.unpack_from(page)
-        is_valid = own_number == number and flags in (_IS_BRANCH, _IS_LEAF)
-        if not is_valid or not _PAGE.size < end <= size:
-            raise CorruptError(f"page {number} is damaged")
-        count = (end - _PAGE.size) // 2
-        if flags == _IS_LEAF:
+            raise CorruptDatabaseError(f"page {page_number} is missing")
+        stored_number, flags, end = _TREE_PAGE_HEADER.unpack_from(page)
+        is_valid = stored_number == page_number and flags in (_BRANCH_PAGE_FLAG, _LEAF_PAGE_FLAG)
+        if not is_valid or not _TREE_PAGE_HEADER.size < end <= size:
+            raise CorruptDatabaseError(f"page {page_number} is damaged")
+        count = (end - _TREE_PAGE_HEADER.size) // 2
+        if flags == _LEAF_PAGE_FLAG:
             yield page, count
         else:
-            for child, _, _ in reversed(_nodes(page, count)):
-                yield from self.leaves(child, depth + 1)
+            for child, _, _ in reversed(_parse_nodes(page, count)):
+                yield from self.iter_leaves(child, depth + 1)
 
 
-def _nodes(page: bytes, count: int) -> list[tuple[int, bytes, int]]:
+def _parse_nodes(page: bytes, count: int) -> list[tuple[int, bytes, int]]:
     """Return the child page or the size of the value, the key, and the offset after the key, for
     each node of a page."""
     nodes = []
-    for offset in struct.unpack_from(f"={count}H", page, _PAGE.size):
-        start = offset + _NODE.size
+    for offset in struct.unpack_from(f"={count}H", page, _TREE_PAGE_HEADER.size):
+        start = offset + _NODE_HEADER.size
         if start > len(page):
-            raise CorruptError("a page has an invalid offset")
-        low, high, key_size = _NODE.unpack_from(page, offset)
+            raise CorruptDatabaseError("a page has an invalid offset")
+        low, high, key_size = _NODE_HEADER.unpack_from(page, offset)
         nodes.append((low | high << 32, page[start : start + key_size], start + key_size))
     return nodes

@@ -10,20 +10,20 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-MAX_BYTES: Final = 32 << 20
+MAX_CACHE_BYTES: Final = 32 << 20
 """The maximum size of the cache, in bytes. If it grows larger, it is cleared."""
-OVERHEAD: Final = 150
+ENTRY_OVERHEAD_BYTES: Final = 150
 """The overhead of each cached record, in bytes."""
-MAX_SINGLE: Final = 4096
+MAX_SINGLE_RECORD_BYTES: Final = 4096
 """The maximum size of a record that is cached although only one was read, in bytes."""
-MAX_RANGE: Final = 10_000
+MAX_BATCH_RECORDS: Final = 10_000
 """If more records than this are missing at once, they are not cached.
 
 Otherwise, a single read of a large store would evict everything else.
 """
 
 
-class RecentRecords:
+class RecordCache:
     """Cached records, by revision."""
 
     def __init__(self) -> None:
@@ -38,11 +38,11 @@ class RecentRecords:
     def get(self, rev: bytes) -> bytes | None:
         return self._records.get(rev)
 
-    def keep(self, rev: bytes, record: bytes) -> None:
+    def put(self, rev: bytes, record: bytes) -> None:
         """Cache a single record, unless it is large."""
-        if len(record) <= MAX_SINGLE:
-            self._bytes += len(record) + OVERHEAD
-            if self._bytes > MAX_BYTES:
+        if len(record) <= MAX_SINGLE_RECORD_BYTES:
+            self._bytes += len(record) + ENTRY_OVERHEAD_BYTES
+            if self._bytes > MAX_CACHE_BYTES:
                 self.clear()
             self._records[rev] = record
 
@@ -53,23 +53,23 @@ class RecentRecords:
 
         `load` reads those that are not cached.
         """
-        found = list(map(self._records.get, revs))
-        if None not in found:
-            return found  # type: ignore[return-value] # nothing is None, as was just checked
-        missing = [rev for rev, record in zip(revs, found, strict=True) if record is None]
+        cached = list(map(self._records.get, revs))
+        if None not in cached:
+            return cached  # type: ignore[return-value] # nothing is None, as was just checked
+        missing = [rev for rev, record in zip(revs, cached, strict=True) if record is None]
         loaded = load(missing)
         assert len(loaded) == len(missing), (len(loaded), len(missing))
-        if len(missing) <= MAX_RANGE:
-            self._keep(missing, loaded)
+        if len(missing) <= MAX_BATCH_RECORDS:
+            self._put_many(missing, loaded)
         if len(missing) == len(revs):
             return loaded
-        rest = iter(loaded)
-        return [next(rest) if record is None else record for record in found]
+        loaded_iter = iter(loaded)
+        return [next(loaded_iter) if record is None else record for record in cached]
 
-    def _keep(self, revs: Sequence[bytes], records: list[bytes]) -> None:
+    def _put_many(self, revs: Sequence[bytes], records: list[bytes]) -> None:
         """Cache ``records``, or clear the cache if it becomes too large."""
-        self._bytes += sum(map(len, records)) + OVERHEAD * len(records)
-        if self._bytes > MAX_BYTES:
+        self._bytes += sum(map(len, records)) + ENTRY_OVERHEAD_BYTES * len(records)
+        if self._bytes > MAX_CACHE_BYTES:
             self.clear()
             return
         self._records.update(zip(revs, records, strict=True))

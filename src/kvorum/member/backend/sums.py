@@ -13,47 +13,51 @@ from typing import Any, Final
 
 from google_crc32c import extend, value
 
-from kvorum.common.types import Item
-from kvorum.member.backend.errors import BackendError, CorruptError
+from kvorum.common.types import KeyValuePair
+from kvorum.member.backend.errors import BackendError, CorruptDatabaseError
 
-SIZE: Final = 4
+CHECKSUM_BYTES: Final = 4
 """The size of a checksum in bytes."""
-_SOUND: Final = 0x48674BC7
+_CRC_RESIDUE: Final = 0x48674BC7
 """The CRC-32C of any data that is followed by its own CRC-32C."""
-_pack: Final = Struct("<I").pack
+_pack_checksum: Final = Struct("<I").pack
 
 OnCorruptRow = Callable[[bytes], BackendError]
 """Returns the error to raise for the key of a row with a wrong checksum."""
 
 
-def with_sums(rows: Mapping[bytes, bytes]) -> Iterator[Item]:
+def append_checksums(rows: Mapping[bytes, bytes]) -> Iterator[KeyValuePair]:
     """Iterate over some rows as they are stored."""
     # Every write passes through here, so each step is a loop in C.
     data = rows.values()
-    sums = map(_pack, map(value, map(add, rows, data)))
-    stored: Any = zip(rows, map(add, data, sums), strict=True)  # mypyc would unpack a typed one
+    checksums = map(_pack_checksum, map(value, map(add, rows, data)))
+    stored: Any = zip(
+        rows, map(add, data, checksums), strict=True
+    )  # mypyc would unpack a typed one
     return stored  # type: ignore[no-any-return]
 
 
-def is_sound(key: bytes, stored: bytes) -> bool:
+def checksum_matches(key: bytes, stored: bytes) -> bool:
     """Whether a stored value belongs to its key, and is intact."""
-    return bool(extend(value(key), stored) == _SOUND)
+    return bool(extend(value(key), stored) == _CRC_RESIDUE)
 
 
-def are_sound(keys: Sequence[bytes], stored: Sequence[bytes]) -> bool:
-    """Like `is_sound`, for many values."""
-    return {_SOUND}.issuperset(map(extend, map(value, keys), stored))
+def all_checksums_match(keys: Sequence[bytes], stored: Sequence[bytes]) -> bool:
+    """Like `checksum_matches`, for many values."""
+    return {_CRC_RESIDUE}.issuperset(map(extend, map(value, keys), stored))
 
 
-def loaded(rows: Iterable[Item], corrupt: OnCorruptRow) -> Iterator[Item]:
-    """Yield stored items without their checksums. Raises ``corrupt(key)`` for a damaged one."""
+def verify_and_strip_checksums(
+    rows: Iterable[KeyValuePair], on_corrupt: OnCorruptRow
+) -> Iterator[KeyValuePair]:
+    """Yield stored items without their checksums. Raises ``on_corrupt(key)`` for a damaged one."""
     for key, stored in rows:
-        if extend(value(key), stored) != _SOUND:
-            raise corrupt(key)
-        yield key, stored[:-SIZE]
+        if extend(value(key), stored) != _CRC_RESIDUE:
+            raise on_corrupt(key)
+        yield key, stored[:-CHECKSUM_BYTES]
 
 
-def corrupt_row(key: bytes) -> BackendError:
+def make_corrupt_row_error(key: bytes) -> BackendError:
     """The `OnCorruptRow` for buckets other than ``key``, whose rows cannot be repaired one by
     one."""
-    return CorruptError(f"the value of {key[:100]!r} is damaged")
+    return CorruptDatabaseError(f"the value of {key[:100]!r} is damaged")

@@ -16,75 +16,90 @@ from typing import Final
 import lmdb
 
 from kvorum.member.backend.bucket import Bucket
-from kvorum.member.backend.errors import CorruptError
-from kvorum.member.backend.sums import SIZE, is_sound, with_sums
+from kvorum.member.backend.errors import CorruptDatabaseError
+from kvorum.member.backend.sums import CHECKSUM_BYTES, append_checksums, checksum_matches
 
-TABLE: Final = "checksums"
+TABLE_NAME: Final = "checksums"
 """The name of the LMDB database that contains the totals."""
 SMALL_BUCKETS: Final = tuple(sorted(set(Bucket) - {Bucket.KEY}))
 
-_ROW: Final = b"totals"
-_SUMS: Final = Struct(f">{len(SMALL_BUCKETS)}Q")
+_ROW_KEY: Final = b"totals"
+_TOTALS_STRUCT: Final = Struct(f">{len(SMALL_BUCKETS)}Q")
 _MODULUS: Final = 1 << 64
 
-Handles = Mapping[Bucket, "lmdb._Database"]
+BucketHandles = Mapping[Bucket, "lmdb._Database"]
 
 
-def checksum_of(stored: bytes | None) -> int:
+def extract_checksum(stored: bytes | None) -> int:
     """Return the checksum at the end of a stored value, or 0 for a row that does not exist."""
-    return 0 if stored is None else int.from_bytes(stored[-SIZE:], "little")
+    return 0 if stored is None else int.from_bytes(stored[-CHECKSUM_BYTES:], "little")
 
 
-def initialize(txn: lmdb.Transaction[bytes], table: lmdb._Database, dbs: Handles) -> None:
-    """Write the totals of a database that has none yet. Raises CorruptError."""
-    _write(txn, table, dbs, [_sum_rows(txn, dbs, bucket) for bucket in SMALL_BUCKETS])
-
-
-def update(
-    txn: lmdb.Transaction[bytes], table: lmdb._Database, dbs: Handles, added: Mapping[Bucket, int]
+def init_bucket_checksums(
+    txn: lmdb.Transaction[bytes], table: lmdb._Database, dbs: BucketHandles
 ) -> None:
-    """Update the totals at the end of a transaction. ``added`` has the change of each bucket's sum.
+    """Write the totals of a database that has none yet. Raises CorruptError."""
+    _write_bucket_checksums(
+        txn, table, dbs, [_sum_row_checksums(txn, dbs, bucket) for bucket in SMALL_BUCKETS]
+    )
+
+
+def update_bucket_checksums(
+    txn: lmdb.Transaction[bytes],
+    table: lmdb._Database,
+    dbs: BucketHandles,
+    deltas: Mapping[Bucket, int],
+) -> None:
+    """Update the totals at the end of a transaction. ``deltas`` has the change of each bucket's sum.
     Raises CorruptError."""
-    sums, _ = _read(txn, table)
-    _write(txn, table, dbs, [total + added.get(bucket, 0) for bucket, total in sums.items()])
+    totals, _ = _read_bucket_checksums(txn, table)
+    _write_bucket_checksums(
+        txn, table, dbs, [total + deltas.get(bucket, 0) for bucket, total in totals.items()]
+    )
 
 
-def verify(txn: lmdb.Transaction[bytes], table: lmdb._Database, dbs: Handles) -> None:
+def verify_bucket_checksums(
+    txn: lmdb.Transaction[bytes], table: lmdb._Database, dbs: BucketHandles
+) -> None:
     """Raise CorruptError unless all buckets match their totals. This reads every row of the small
     buckets, and the last row of ``key``."""
-    sums, last = _read(txn, table)
-    for bucket, total in sums.items():
-        if _sum_rows(txn, dbs, bucket) != total:
-            raise CorruptError(f"the table {bucket} has missing or outdated rows")
-    if _last_revision(txn, dbs) != last:
-        raise CorruptError("the newest records are missing")
+    totals, last_rev = _read_bucket_checksums(txn, table)
+    for bucket, total in totals.items():
+        if _sum_row_checksums(txn, dbs, bucket) != total:
+            raise CorruptDatabaseError(f"the table {bucket} has missing or outdated rows")
+    if _read_last_revision(txn, dbs) != last_rev:
+        raise CorruptDatabaseError("the newest records are missing")
 
 
-def _read(txn: lmdb.Transaction[bytes], table: lmdb._Database) -> tuple[dict[Bucket, int], bytes]:
-    stored = txn.get(_ROW, None, table)
-    if stored is None or not is_sound(_ROW, stored):
-        raise CorruptError("the checksums of the tables are damaged")
-    sums = dict(zip(SMALL_BUCKETS, _SUMS.unpack_from(stored), strict=True))
-    return sums, stored[_SUMS.size : -SIZE]
+def _read_bucket_checksums(
+    txn: lmdb.Transaction[bytes], table: lmdb._Database
+) -> tuple[dict[Bucket, int], bytes]:
+    stored = txn.get(_ROW_KEY, None, table)
+    if stored is None or not checksum_matches(_ROW_KEY, stored):
+        raise CorruptDatabaseError("the checksums of the tables are damaged")
+    totals = dict(zip(SMALL_BUCKETS, _TOTALS_STRUCT.unpack_from(stored), strict=True))
+    return totals, stored[_TOTALS_STRUCT.size : -CHECKSUM_BYTES]
 
 
-def _write(
-    txn: lmdb.Transaction[bytes], table: lmdb._Database, dbs: Handles, sums: list[int]
+def _write_bucket_checksums(
+    txn: lmdb.Transaction[bytes], table: lmdb._Database, dbs: BucketHandles, totals: list[int]
 ) -> None:
-    row = _SUMS.pack(*(total % _MODULUS for total in sums)) + _last_revision(txn, dbs)
-    [(key, stored)] = with_sums({_ROW: row})
+    row = _TOTALS_STRUCT.pack(*(total % _MODULUS for total in totals)) + _read_last_revision(
+        txn, dbs
+    )
+    [(key, stored)] = append_checksums({_ROW_KEY: row})
     txn.put(key, stored, db=table)
 
 
-def _sum_rows(txn: lmdb.Transaction[bytes], dbs: Handles, bucket: Bucket) -> int:
+def _sum_row_checksums(txn: lmdb.Transaction[bytes], dbs: BucketHandles, bucket: Bucket) -> int:
     total = 0
     for key, stored in txn.cursor(dbs[bucket]):
-        if not is_sound(key, stored):
-            raise CorruptError(f"a row of the table {bucket} is damaged")
-        total += checksum_of(stored)
+        if not checksum_matches(key, stored):
+            raise CorruptDatabaseError(f"a row of the table {bucket} is damaged")
+        total += extract_checksum(stored)
     return total % _MODULUS
 
 
-def _last_revision(txn: lmdb.Transaction[bytes], dbs: Handles) -> bytes:
+def _read_last_revision(txn: lmdb.Transaction[bytes], dbs: BucketHandles) -> bytes:
     cursor = txn.cursor(dbs[Bucket.KEY])
     return cursor.key() if cursor.last() else b""

@@ -11,38 +11,62 @@ from typing import Final, Protocol, Self
 
 import lmdb
 
-from kvorum.common.types import Item
-from kvorum.member.backend.bucket import PREFIX, Bucket, loaded_item, loaded_items, stored_key
-from kvorum.member.backend.database import DAMAGED
-from kvorum.member.backend.errors import BackendError, CorruptError, CorruptRecord, ViewLostError
-from kvorum.member.backend.sums import OnCorruptRow, corrupt_row, is_sound, loaded
+from kvorum.common.types import KeyValuePair
+from kvorum.member.backend.bucket import (
+    LONG_KEY_PREFIX_BYTES,
+    Bucket,
+    decode_lmdb_item,
+    decode_lmdb_items,
+    encode_lmdb_key,
+)
+from kvorum.member.backend.database import LMDB_CORRUPTION_ERRORS
+from kvorum.member.backend.errors import (
+    BackendError,
+    CorruptDatabaseError,
+    CorruptRecordError,
+    ViewClosedError,
+)
+from kvorum.member.backend.sums import (
+    OnCorruptRow,
+    checksum_matches,
+    make_corrupt_row_error,
+    verify_and_strip_checksums,
+)
 
-CHUNK: Final = 128
+CHUNK_PAIRS: Final = 128
 """How many pairs `ReadView.items` reads at a time while it holds the lock."""
 CHUNK_BYTES: Final = 1 << 20
 """A chunk ends when its values reach this size, in bytes."""
 
 
-def on_corrupt_row(source: ViewSource, bucket: str) -> OnCorruptRow:
+def make_corrupt_row_reporter(source: ViewSource, bucket: str) -> OnCorruptRow:
     """Return the function that reports a damaged row of a bucket to ``source``."""
     if bucket == Bucket.KEY:
-        return lambda rev: source.report(CorruptRecord([rev]))
-    return lambda key: source.report(corrupt_row(key))
+        return lambda rev: source.report_corruption(CorruptRecordError([rev]))
+    return lambda key: source.report_corruption(make_corrupt_row_error(key))
 
 
-def stored_range(
+def iter_committed_range(
     txn: lmdb.Transaction[bytes], source: ViewSource, bucket: Bucket, *, lo: bytes, hi: bytes | None
-) -> Iterator[Item]:
+) -> Iterator[KeyValuePair]:
     """Iterate over the pairs of a bucket with lo <= key < hi (None: no upper limit), in key order.
     Raises CorruptError, CorruptRecord."""
     # Revisions are short and therefore stored unchanged, which makes reading them twice as fast.
     if bucket is Bucket.KEY:
-        return stored_rows(txn, source, bucket, lo=lo, hi=hi)
+        return iter_verified_rows(txn, source, bucket, lo=lo, hi=hi)
     # Long keys with the same prefix are sorted by their hashes, so the first one may be anywhere.
-    return _between(loaded_items(stored_rows(txn, source, bucket, lo=lo[:PREFIX], hi=None)), lo, hi)
+    return _filter_key_range(
+        decode_lmdb_items(
+            iter_verified_rows(txn, source, bucket, lo=lo[:LONG_KEY_PREFIX_BYTES], hi=None)
+        ),
+        lo,
+        hi,
+    )
 
 
-def _between(items: Iterator[Item], lo: bytes, hi: bytes | None) -> Iterator[Item]:
+def _filter_key_range(
+    items: Iterator[KeyValuePair], lo: bytes, hi: bytes | None
+) -> Iterator[KeyValuePair]:
     for item in items:
         if hi is not None and item[0] >= hi:
             return
@@ -50,57 +74,63 @@ def _between(items: Iterator[Item], lo: bytes, hi: bytes | None) -> Iterator[Ite
             yield item
 
 
-def stored_rows(
+def iter_verified_rows(
     txn: lmdb.Transaction[bytes],
     source: ViewSource,
     bucket: Bucket,
     *,
     lo: bytes,
     hi: bytes | None,
-    visible: Callable[[Iterator[Item]], Iterator[Item]] = iter,
-) -> Iterator[Item]:
-    """Like `stored_range`, but with the keys as LMDB stores them. Rows that ``visible`` omits are
+    row_filter: Callable[[Iterator[KeyValuePair]], Iterator[KeyValuePair]] = iter,
+) -> Iterator[KeyValuePair]:
+    """Like `iter_committed_range`, but with the keys as LMDB stores them. Rows that ``row_filter`` omits are
     not checked, because they may be damaged records whose repair is not committed yet."""
 
-    def corrupt(key: bytes) -> BackendError:
+    def on_corrupt(key: bytes) -> BackendError:
         # A repair looks a record up by its key. If that finds no damage, the key itself has
         # changed, and the reader would wait for a repair and then fail again, forever.
         stored = txn.get(key, None, source.dbs[bucket]) if key else None
-        if stored is None or is_sound(key, stored):
-            return source.report(CorruptError(f"the table {bucket} has a damaged key"))
-        return on_corrupt_row(source, bucket)(key)
+        if stored is None or checksum_matches(key, stored):
+            return source.report_corruption(
+                CorruptDatabaseError(f"the table {bucket} has a damaged key")
+            )
+        return make_corrupt_row_reporter(source, bucket)(key)
 
     try:
         cursor = txn.cursor(source.dbs[bucket])
         if not cursor.set_range(lo):
             return
-        last = b""
-        for item in loaded(visible(iter(cursor)), corrupt):
+        last_key = b""
+        for item in verify_and_strip_checksums(row_filter(iter(cursor)), on_corrupt):
             key = item[0]
             # The page has valid rows, but belongs elsewhere in the file.
-            if key <= last:
-                raise source.report(CorruptError(f"the table {bucket} has rows out of order"))
+            if key <= last_key:
+                raise source.report_corruption(
+                    CorruptDatabaseError(f"the table {bucket} has rows out of order")
+                )
             if hi is not None and key >= hi:
                 return
-            last = key
+            last_key = key
             yield item
     except lmdb.Error as error:
-        kind = CorruptError if isinstance(error, DAMAGED) else BackendError
-        raise source.report(kind(f"cannot read the database: {error}")) from error
+        error_type = (
+            CorruptDatabaseError if isinstance(error, LMDB_CORRUPTION_ERRORS) else BackendError
+        )
+        raise source.report_corruption(error_type(f"cannot read the database: {error}")) from error
 
 
-def _take(items: Iterator[Item], size: int) -> list[Item]:
+def _take_chunk(items: Iterator[KeyValuePair], size: int) -> list[KeyValuePair]:
     return list(islice(items, size))
 
 
-def take_bounded(items: Iterator[Item], size: int) -> list[Item]:
+def take_size_limited_chunk(items: Iterator[KeyValuePair], size: int) -> list[KeyValuePair]:
     """Return up to `size` items, or fewer if their values are long."""
-    chunk: list[Item] = []
-    room = CHUNK_BYTES
+    chunk: list[KeyValuePair] = []
+    remaining_bytes = CHUNK_BYTES
     for item in islice(items, size):
         chunk.append(item)
-        room -= len(item[1])
-        if room <= 0:
+        remaining_bytes -= len(item[1])
+        if remaining_bytes <= 0:
             break
     return chunk
 
@@ -112,7 +142,7 @@ class DatabaseView(Protocol):
 
     def chunks(
         self, bucket: str, size: int, lo: bytes = b"", hi: bytes | None = None
-    ) -> Iterator[list[Item]]: ...
+    ) -> Iterator[list[KeyValuePair]]: ...
 
 
 class ViewSource(Protocol):
@@ -123,13 +153,13 @@ class ViewSource(Protocol):
     dbs: dict[Bucket, lmdb._Database]
     totals_db: lmdb._Database
 
-    def enter(self, view: ReadView) -> None: ...
+    def register_view(self, view: ReadView) -> None: ...
 
-    def leave(self, view: ReadView) -> None: ...
+    def unregister_view(self, view: ReadView) -> None: ...
 
     def release_memory(self) -> None: ...
 
-    def report(self, error: BackendError) -> BackendError:
+    def report_corruption(self, error: BackendError) -> BackendError:
         """Tell the owner of the file about an error, and return it. Any thread may call this."""
 
 
@@ -151,15 +181,15 @@ class ReadView:
         self._txn: lmdb.Transaction[bytes] | None = None  # None after it has ended
         # Register the view before its transaction starts, so that nobody can close the database in
         # between.
-        database.enter(self)
+        database.register_view(self)
         try:
             self._txn = database.env.begin()
         except BaseException:
-            database.leave(self)
+            database.unregister_view(self)
             raise
 
     @contextmanager
-    def _reading(self) -> Iterator[lmdb.Transaction[bytes]]:
+    def _lock_transaction(self) -> Iterator[lmdb.Transaction[bytes]]:
         """Provide the transaction for reading one chunk.
 
         Raises ViewLostError if the view is closed.
@@ -168,7 +198,7 @@ class ReadView:
             with self._lock:
                 if self._txn is None:
                     path = self._database.path
-                    raise ViewLostError(
+                    raise ViewClosedError(
                         f"a view of {path} was closed before its reader had finished"
                     )
                 yield self._txn
@@ -185,17 +215,19 @@ class ReadView:
         # LMDB refuses to search for an empty key.
         if not key:
             return None
-        place = stored_key(key)
-        with self._reading() as txn:
-            value = txn.get(place, None, self._database.dbs[Bucket(bucket)])
+        lmdb_key = encode_lmdb_key(key)
+        with self._lock_transaction() as txn:
+            value = txn.get(lmdb_key, None, self._database.dbs[Bucket(bucket)])
         if value is None:
             return None
-        corrupt = on_corrupt_row(self._database, bucket)
-        return loaded_item(*next(loaded([(place, value)], corrupt)))[1]
+        on_corrupt = make_corrupt_row_reporter(self._database, bucket)
+        return decode_lmdb_item(*next(verify_and_strip_checksums([(lmdb_key, value)], on_corrupt)))[
+            1
+        ]
 
     def chunks(
         self, bucket: str, size: int, lo: bytes = b"", hi: bytes | None = None
-    ) -> Iterator[list[Item]]:
+    ) -> Iterator[list[KeyValuePair]]:
         """Iterate over the pairs with lo <= key < hi (None: no upper limit), in lists of `size`
         pairs.
 
@@ -205,17 +237,19 @@ class ReadView:
         """
         assert size > 0, "the bucket would seem to be empty"
         bucket = Bucket(bucket)
-        items: Iterator[Item] | None = None
+        items: Iterator[KeyValuePair] | None = None
         count = 0
         while True:
-            with self._reading() as txn:
+            with self._lock_transaction() as txn:
                 # The scan must start while the lock is held, like the reading of each chunk.
                 if items is None:
                     db = self._database.dbs[bucket]
-                    items = stored_range(txn, self._database, bucket, lo=lo, hi=hi)
+                    items = iter_committed_range(txn, self._database, bucket, lo=lo, hi=hi)
                     # LMDB stores values larger than about half a page on separate pages. If there
                     # are no such pages, all values are short, and there is no need to measure them.
-                    take = take_bounded if txn.stat(db)["overflow_pages"] else _take
+                    take = (
+                        take_size_limited_chunk if txn.stat(db)["overflow_pages"] else _take_chunk
+                    )
                 chunk = take(items, size)
             if not chunk:
                 break
@@ -223,29 +257,31 @@ class ReadView:
             yield chunk
         # A damaged page header hides rows without failing a checksum, and a backup would omit them.
         if not lo and hi is None and count != self.count(bucket):
-            why = f"the table {bucket} has missing or outdated rows"
-            raise self._database.report(CorruptError(why))
+            message = f"the table {bucket} has missing or outdated rows"
+            raise self._database.report_corruption(CorruptDatabaseError(message))
 
-    def items(self, bucket: str, lo: bytes = b"", hi: bytes | None = None) -> Iterator[Item]:
+    def items(
+        self, bucket: str, lo: bytes = b"", hi: bytes | None = None
+    ) -> Iterator[KeyValuePair]:
         """Like `chunks`, but one pair at a time."""
-        return chain.from_iterable(self.chunks(bucket, CHUNK, lo, hi))
+        return chain.from_iterable(self.chunks(bucket, CHUNK_PAIRS, lo, hi))
 
     def count(self, bucket: str) -> int:
         """Return the number of pairs in a bucket. Raises ViewLostError if the view is closed."""
-        with self._reading() as txn:
+        with self._lock_transaction() as txn:
             return txn.stat(self._database.dbs[Bucket(bucket)])["entries"]
 
-    def number(self) -> int:
+    def txn_id(self) -> int:
         """Return the number of the last commit in the view.
 
         Raises ViewLostError if the view is closed.
         """
-        with self._reading() as txn:
+        with self._lock_transaction() as txn:
             return txn.id()
 
     def release_memory(self) -> None:
         """Release the memory into which the database is mapped, after reading a lot of data."""
-        with self._reading():
+        with self._lock_transaction():
             self._database.release_memory()
 
     def close(self) -> None:
@@ -254,22 +290,22 @@ class ReadView:
         # the opposite order, a reader that finishes in between would leave the view open forever.
         self._closing = True
         if self._lock.acquire(blocking=False):
-            self._end_and_unlock()
+            self._abort_and_unlock()
 
-    def lose(self) -> None:
+    def force_close(self) -> None:
         """Wait for the active reader, then close the view."""
         self._closing = True
         self._lock.acquire()
-        self._end_and_unlock()
+        self._abort_and_unlock()
 
-    def _end_and_unlock(self) -> None:
+    def _abort_and_unlock(self) -> None:
         """End the transaction if that has not been done yet. The caller holds the lock."""
         txn, self._txn = self._txn, None
         self._lock.release()
         if txn is not None:
             txn.abort()
             del txn  # only this frees its slot in LMDB's table of readers
-            self._database.leave(self)
+            self._database.unregister_view(self)
 
     def __enter__(self) -> Self:
         return self

@@ -12,10 +12,10 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 
-class Worker(Generic[T]):
+class CommitThread(Generic[T]):
     """Runs one task at a time in a dedicated thread.
 
-    `done` is called on the event loop with the result, or with the exception that was raised.
+    `on_done` is called on the event loop with the result, or with the exception that was raised.
     Commits run in a thread so that the event loop does not wait for the disk. They always use the
     same thread, because an LMDB write transaction must end in the thread that started it.
     """
@@ -24,41 +24,41 @@ class Worker(Generic[T]):
         self,
         name: str,
         loop: asyncio.AbstractEventLoop,
-        done: Callable[[T | BaseException], None],
+        on_done: Callable[[T | BaseException], None],
     ) -> None:
         self._loop = loop
-        self._done = done
+        self._on_done = on_done
         self._queue: SimpleQueue[Callable[[], T] | None] = SimpleQueue()
         self._result: T | BaseException | None = None
         self._thread = Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
-    def submit(self, work: Callable[[], T]) -> None:
-        """Run `work` in the thread. Wait for the call of `done` before submitting the next task."""
+    def submit(self, func: Callable[[], T]) -> None:
+        """Run `func` in the thread. Wait for the call of `on_done` before submitting the next task."""
         assert self._result is None, "a result waits to be taken"
-        self._queue.put(work)
+        self._queue.put(func)
 
     def stop(self) -> None:
-        """Wait for the current task, stop the thread, and call `done` from here.
+        """Wait for the current task, stop the thread, and call `on_done` from here.
 
         This works even if the event loop is no longer running.
         """
         self._queue.put(None)
         self._thread.join()
-        self._report()
+        self._deliver_result()
 
     def _run(self) -> None:
         """Run tasks until the queue contains None."""
-        while (work := self._queue.get()) is not None:
+        while (func := self._queue.get()) is not None:
             try:
-                self._result = work()
+                self._result = func()
             except BaseException as error:  # the event loop must be notified of every failure
                 self._result = error
-            with contextlib.suppress(RuntimeError):  # the loop is closed: `stop` calls `done`
-                self._loop.call_soon_threadsafe(self._report)
+            with contextlib.suppress(RuntimeError):  # the loop is closed: `stop` calls `on_done`
+                self._loop.call_soon_threadsafe(self._deliver_result)
 
-    def _report(self) -> None:
-        """Call `done` with the result, unless `stop` has already done so."""
+    def _deliver_result(self) -> None:
+        """Call `on_done` with the result, unless `stop` has already done so."""
         result, self._result = self._result, None
         if result is not None:
-            self._done(result)
+            self._on_done(result)

@@ -12,111 +12,120 @@ from kvorum.common.config import ServerConfig
 from kvorum.common.log import get_logger
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import Index, Term
-from kvorum.member.backend import Bucket, CorruptError
-from kvorum.member.backend.check import check_file
-from kvorum.member.backend.image import image_value
+from kvorum.member.backend import Bucket, CorruptDatabaseError
+from kvorum.member.backend.check import check_file_integrity
+from kvorum.member.backend.image import read_value_from_file
 from kvorum.member.membership import ClusterMember, RaftCluster, changes
 from kvorum.member.raft.codec import encode_conf_change
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import NONE, Entry, HardState
-from kvorum.member.server.apply.meta import CONSISTENT_INDEX
+from kvorum.member.server.apply.meta import CONSISTENT_INDEX_KEY
 from kvorum.member.server.booted import (
-    Booted,
+    BootState,
     BootstrappedCluster,
-    Directories,
+    MemberDirectories,
     open_backend,
 )
-from kvorum.member.server.repair.applied_file import AppliedFile
-from kvorum.member.server.repair.force_flag import record_force_flag
-from kvorum.member.server.repair.manifest import Manifest
+from kvorum.member.server.repair.applied_file import AppliedIndexFile
+from kvorum.member.server.repair.force_flag import record_force_new_cluster_flag
+from kvorum.member.server.repair.manifest import DataDirManifest
 from kvorum.member.snap.snapshotter import SnapshotFiles
 from kvorum.member.wal.log import WAL
 
 lg = get_logger()
 
 
-def holds_entries(database: Path) -> bool:
+def has_applied_entries(database: Path) -> bool:
     """Whether a database contains the result of any entry. An interrupted first start leaves an
     empty one. If it cannot be read, it must have had content."""
     if not database.exists() or not database.stat().st_size:
         return False
     try:
-        check_file(database, records=False)
-        return bool(image_value(database, Bucket.META, CONSISTENT_INDEX))
-    except CorruptError:
+        check_file_integrity(database, check_records=False)
+        return bool(read_value_from_file(database, Bucket.META, CONSISTENT_INDEX_KEY))
+    except CorruptDatabaseError:
         return True
 
 
-def begin(
+def init_data_dir(
     config: ServerConfig,
     loop: asyncio.AbstractEventLoop,
-    places: Directories,
-    who: BootstrappedCluster,
+    directories: MemberDirectories,
+    identity: BootstrappedCluster,
     *,
-    manifest: Manifest,
-) -> Booted:
+    manifest: DataDirManifest,
+) -> BootState:
     """Create the files of a new member.
 
     Raises WALError or BackendError if a file cannot be created, or is in use.
     """
-    assert not (who.first and who.remotes), (who.first, who.remotes)
+    assert not (identity.initial_members and identity.remotes), (
+        identity.initial_members,
+        identity.remotes,
+    )
     # The first record of the log, which identifies the member from now on.
-    metadata = pb.Metadata(NodeID=who.member, ClusterID=who.cluster)
-    with ExitStack() as opened:
+    metadata = pb.Metadata(NodeID=identity.member, ClusterID=identity.cluster)
+    with ExitStack() as stack:
         # The database comes first, because the next start considers a directory with a log
         # complete.
-        backend = open_backend(config, loop, places.snap, manifest)
-        opened.callback(backend.close)
-        AppliedFile(config.member_dir).path.unlink(missing_ok=True)  # it describes an earlier log
-        record_force_flag(config)  # before the log, or the next start would obey the flag
+        backend = open_backend(config, loop, directories.snap, manifest)
+        stack.callback(backend.close)
+        AppliedIndexFile(config.member_dir).path.unlink(
+            missing_ok=True
+        )  # it describes an earlier log
+        record_force_new_cluster_flag(
+            config
+        )  # before the log, or the next start would obey the flag
         wal = WAL.create(
-            places.wal, metadata.SerializeToString(), unsafe_no_fsync=config.unsafe_no_fsync
+            directories.wal, metadata.SerializeToString(), unsafe_no_fsync=config.unsafe_no_fsync
         )
-        opened.callback(wal.close)
+        stack.callback(wal.close)
         manifest.update(
-            member_id=who.member,
-            cluster_id=who.cluster,
-            joined=not who.first,
+            member_id=identity.member,
+            cluster_id=identity.cluster,
+            joined=not identity.initial_members,
             log_is_complete=True,
             max_learners=[config.max_learners],
             last_scrub=time.time(),  # there is nothing to scrub yet
         )
-        storage = begin_log(wal, who.first)
+        storage = write_initial_entries(wal, identity.initial_members)
         # From here on, the caller owns the files.
-        opened.pop_all()
+        stack.pop_all()
     lg.info(
         "starting local member",
-        local_member_id=f"{who.member:x}",
-        cluster_id=f"{who.cluster:x}",
-        initial_members=[f"{m.id:x}={','.join(m.peer_urls)}" for m in who.first],
-        running_members=[f"{m.id:x}={','.join(m.peer_urls)}" for m in who.remotes],
+        local_member_id=f"{identity.member:x}",
+        cluster_id=f"{identity.cluster:x}",
+        initial_members=[f"{m.id:x}={','.join(m.peer_urls)}" for m in identity.initial_members],
+        running_members=[f"{m.id:x}={','.join(m.peer_urls)}" for m in identity.remotes],
     )
-    return Booted(
-        cluster=RaftCluster(who.cluster, who.member, backend, max_learners=config.max_learners),
+    return BootState(
+        cluster=RaftCluster(
+            identity.cluster, identity.member, backend, max_learners=config.max_learners
+        ),
         backend=backend,
         wal=wal,
-        snapshots=SnapshotFiles(places.snap),
+        snapshots=SnapshotFiles(directories.snap),
         storage=storage,
         manifest=manifest,
-        remotes=who.remotes,
+        remotes=identity.remotes,
     )
 
 
-def begin_log(wal: WAL, first: Sequence[ClusterMember]) -> MemoryStorage:
-    """Write one entry for each member in ``first`` to the log, already committed.
+def write_initial_entries(wal: WAL, initial_members: Sequence[ClusterMember]) -> MemoryStorage:
+    """Write one entry for each member in ``initial_members`` to the log, already committed.
 
     Every member of a new cluster writes the same entries in the same order, so they agree on them
-    without a vote. If ``first`` is empty, the log is empty as well, and the leader of the running
+    without a vote. If ``initial_members`` is empty, the log is empty as well, and the leader of the running
     cluster will fill it.
     """
     storage = MemoryStorage()
-    if not first:
+    if not initial_members:
         return storage
-    ids = [member.id for member in first]
+    ids = [member.id for member in initial_members]
     assert ids == sorted(set(ids)), ids  # in any other order, the members' logs would differ
     entries = [
-        Entry(Term(1), Index(index), *encode_conf_change(changes.adding(member)))
-        for index, member in enumerate(first, 1)
+        Entry(Term(1), Index(index), *encode_conf_change(changes.make_add_change(member)))
+        for index, member in enumerate(initial_members, 1)
     ]
     # Term 1 without a vote, as after etcd's bootstrap. The first election is for term 2.
     state = HardState(Term(1), NONE, Index(len(entries)))

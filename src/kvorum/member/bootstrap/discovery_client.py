@@ -9,24 +9,24 @@ from google.protobuf.message import Message
 
 from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import Unavailable
-from kvorum.client.methods import PUT_AGAIN, RANGE, WATCH, Method
+from kvorum.client.methods import RANGE, RETRYABLE_PUT, WATCH, RpcMethod
 from kvorum.client.session import Session
-from kvorum.client.settings import LARGEST_ANSWER, Settings, parse_login
+from kvorum.client.settings import MAX_RESPONSE_BYTES, ClientSettings, parse_login
 from kvorum.common.config import ServerConfig
-from kvorum.common.config.tls import discovery_rules
-from kvorum.common.net.credentials import Credentials
-from kvorum.common.net.tls.rules import BadCredentials, Rules
+from kvorum.common.config.tls import build_discovery_tls_policy
+from kvorum.common.net.credentials import TlsCredentials
+from kvorum.common.net.tls.rules import TlsConfig, TlsConfigError
 from kvorum.common.net.urls import URL, parse_url
 from kvorum.common.pb import etcdserverpb as pb
 
-MIN_KEEPALIVE: Final = 10.0
+MIN_KEEPALIVE_SECONDS: Final = 10.0
 """Minimum interval between two pings in seconds, as in grpc-go. etcd closes connections on which a
 client pings too often."""
 
 M = TypeVar("M", bound=Message)
 
 
-class BadEndpoint(ValueError):
+class DiscoveryConfigError(ValueError):
     """Raised when the flags for an endpoint, the user, the password or the token are invalid."""
 
 
@@ -40,25 +40,25 @@ class DiscoveryClient:
     def __init__(self, config: ServerConfig) -> None:
         """Raise BadEndpoint if the flags are invalid."""
         self._timeout = config.discovery_request_timeout
-        self._session = Session(_settings(config))
+        self._session = Session(_build_client_settings(config))
         self._transport = Transport(self._session)
 
     async def range(self, key: bytes, end: bytes = b"") -> pb.RangeResponse:
-        return await self._ask(RANGE, pb.RangeRequest(key=key, range_end=end))
+        return await self._send_request(RANGE, pb.RangeRequest(key=key, range_end=end))
 
     async def put(self, key: bytes, value: bytes) -> None:
         # Only this member writes this key, so it is safe to write it twice.
-        await self._ask(PUT_AGAIN, pb.PutRequest(key=key, value=value))
+        await self._send_request(RETRYABLE_PUT, pb.PutRequest(key=key, value=value))
 
-    async def _ask(self, method: Method[M], request: Message) -> M:
-        return await self._transport.run(self._session.ask(method, request, self._timeout))
+    async def _send_request(self, method: RpcMethod[M], request: Message) -> M:
+        return await self._transport.run(self._session.call(method, request, self._timeout))
 
     async def watch(self, key: bytes, end: bytes, revision: int) -> AsyncGenerator[Any]:
         """Yield the events from ``revision`` on, until the service ends the stream."""
         create = pb.WatchCreateRequest(key=key, range_end=end, start_revision=revision)
         request = pb.WatchRequest(create_request=create)
-        opened = self._session.open(WATCH, request, self._timeout)
-        call, response = await self._transport.run(opened)
+        operation = self._session.open_stream(WATCH, request, self._timeout)
+        call, response = await self._transport.run(operation)
         # A watch stays on the endpoint that opened it. If that fails, `discovery_v3` reads the
         # members again and opens another watch, possibly on a different endpoint.
         async with call:
@@ -75,39 +75,42 @@ class DiscoveryClient:
         await self._transport.close()
 
 
-def _settings(config: ServerConfig) -> Settings:
+def _build_client_settings(config: ServerConfig) -> ClientSettings:
     """Convert the flags to client settings. Raises BadEndpoint."""
-    rules = discovery_rules(config)
+    tls_policy = build_discovery_tls_policy(config)
     urls = tuple(
-        _url(endpoint, secure=rules is not None) for endpoint in config.discovery_endpoints
+        _parse_endpoint(endpoint, secure=tls_policy is not None)
+        for endpoint in config.discovery_endpoints
     )
-    user, password = _login(config)
+    user, password = _parse_credentials(config)
     keepalive = config.discovery_keepalive_time
     try:
         # Read the files now instead of during the first call, so that a missing file is reported as
         # an error in the flags.
-        credentials = Credentials(rules or Rules()) if any(url.is_tls for url in urls) else None
-    except BadCredentials as error:
-        raise BadEndpoint(str(error)) from None
-    return Settings(
+        credentials = (
+            TlsCredentials(tls_policy or TlsConfig()) if any(url.is_tls for url in urls) else None
+        )
+    except TlsConfigError as error:
+        raise DiscoveryConfigError(str(error)) from None
+    return ClientSettings(
         urls,
         user,
         password,
         credentials,
         token=config.discovery_auth_token,
-        connect_time=config.discovery_dial_timeout,
+        connect_timeout=config.discovery_dial_timeout,
         keepalive=(
-            max(MIN_KEEPALIVE, keepalive) if keepalive else 0.0,
+            max(MIN_KEEPALIVE_SECONDS, keepalive) if keepalive else 0.0,
             config.discovery_keepalive_timeout,
         ),
         # The service may advertise addresses that cannot be reached from here, so only those in the
         # flags are used.
-        discovers=False,
-        largest_answer=config.discovery_max_recv_bytes or LARGEST_ANSWER,
+        discover_endpoints=False,
+        max_response_bytes=config.discovery_max_recv_bytes or MAX_RESPONSE_BYTES,
     )
 
 
-def _url(endpoint: str, *, secure: bool) -> URL:
+def _parse_endpoint(endpoint: str, *, secure: bool) -> URL:
     """Parse an endpoint, which is a URL or just ``host:port``. ``secure`` decides whether the
     latter means TLS. Raises BadEndpoint."""
     if "://" not in endpoint:
@@ -115,14 +118,16 @@ def _url(endpoint: str, *, secure: bool) -> URL:
     try:
         return parse_url(endpoint)
     except ValueError as error:
-        raise BadEndpoint(f"--discovery-endpoints: {error}") from None
+        raise DiscoveryConfigError(f"--discovery-endpoints: {error}") from None
 
 
-def _login(config: ServerConfig) -> tuple[str, str]:
+def _parse_credentials(config: ServerConfig) -> tuple[str, str]:
     """Return the user and password. Raises BadEndpoint."""
     user, password = parse_login(config.discovery_user, config.discovery_password)
     if user and config.discovery_auth_token:
-        raise BadEndpoint("username/password and token configurations are mutually exclusive")
+        raise DiscoveryConfigError(
+            "username/password and token configurations are mutually exclusive"
+        )
     if user and not password:
-        raise BadEndpoint(f'--discovery-user "{user}" has no password')
+        raise DiscoveryConfigError(f'--discovery-user "{user}" has no password')
     return user, password or ""

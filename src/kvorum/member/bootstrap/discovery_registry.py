@@ -16,11 +16,11 @@ from typing import Final
 
 from kvorum.common.types import MemberID
 
-PREFIX: Final = "/_etcd/registry"
-_SIZE: Final = re.compile(rb"\+?0*([1-9][0-9]{0,8})")
+REGISTRY_PREFIX: Final = "/_etcd/registry"
+_SIZE_PATTERN: Final = re.compile(rb"\+?0*([1-9][0-9]{0,8})")
 
 
-class RegistryError(Exception):
+class DiscoveryRegistryError(Exception):
     """Raised when the service does not know the cluster, or this member cannot join it."""
 
 
@@ -30,7 +30,7 @@ class DiscoveryRegistry:
     def __init__(self, token: str) -> None:
         # etcd joins the parts of the path like Go's path.Join, which removes double slashes and
         # dots. A token may contain any bytes.
-        root = posixpath.normpath(f"{PREFIX}/{token}").encode("utf-8", "surrogateescape")
+        root = posixpath.normpath(f"{REGISTRY_PREFIX}/{token}").encode("utf-8", "surrogateescape")
         self.size_key = root + b"/_config/size"
         self.members_key = root + b"/members"
         self._members: list[tuple[int, str, str]] = []
@@ -38,13 +38,13 @@ class DiscoveryRegistry:
     def __len__(self) -> int:
         return len(self._members)
 
-    def key_of(self, member: MemberID) -> bytes:
+    def member_key(self, member: MemberID) -> bytes:
         return self.members_key + b"/%x" % member
 
     def clear(self) -> None:
         self._members.clear()
 
-    def add(self, key: bytes, value: bytes, create_revision: int) -> str:
+    def add_member(self, key: bytes, value: bytes, create_revision: int) -> str:
         """Add a member that has registered. If its record is ignored, return the reason, worded as
         in etcd. Otherwise, return an empty string."""
         name = key.decode("utf-8", "replace").strip()
@@ -53,33 +53,33 @@ class DiscoveryRegistry:
             return "invalid peer registry key"
         if "=" not in info:
             return "invalid peer info returned from discovery service"
-        if any(known == name for _, known, _ in self._members):
+        if any(existing == name for _, existing, _ in self._members):
             return "found duplicate peer from discovery service"
         self._members.append((create_revision, name, info))
         # The create revision comes first, so this is the order in which the members registered.
         self._members.sort()
         return ""
 
-    def require_room(self, member: MemberID, size: int) -> None:
+    def check_not_full(self, member: MemberID, size: int) -> None:
         """Raise RegistryError if the cluster is complete without this member."""
         assert size > 0, size
-        key = self.key_of(member).decode()
+        key = self.member_key(member).decode()
         # A member whose first start was interrupted finds itself among them, and may continue.
-        chosen = [name for _, name, _ in self._members[:size]]
-        if len(chosen) == size and key not in chosen:
-            raise RegistryError("discovery: cluster is full")
+        first_registered = [name for _, name, _ in self._members[:size]]
+        if len(first_registered) == size and key not in first_registered:
+            raise DiscoveryRegistryError("discovery: cluster is full")
 
-    def initial_cluster(self, size: int) -> str:
+    def format_initial_cluster(self, size: int) -> str:
         """Return the first ``size`` members, in the format of ``--initial-cluster``."""
         return ",".join(info for _, _, info in self._members[:size])
 
 
-def parse_size(value: bytes | None) -> int:
+def parse_cluster_size(value: bytes | None) -> int:
     """Return the size of the cluster, from the value of its key, or from None if the key does not
     exist. Raise RegistryError if the size is missing or not a positive number."""
     if value is None:
-        raise RegistryError("discovery: size key not found")
-    match = _SIZE.fullmatch(value)
+        raise DiscoveryRegistryError("discovery: size key not found")
+    match = _SIZE_PATTERN.fullmatch(value)
     if match is None:
-        raise RegistryError("discovery: size key is bad")
+        raise DiscoveryRegistryError("discovery: size key is bad")
     return int(match[1])

@@ -17,34 +17,38 @@ from kvorum.client.errors import Error
 from kvorum.common.config import ServerConfig
 from kvorum.common.errors import AuthFailed
 from kvorum.common.h2.core import RpcError
-from kvorum.common.keyranges import end_of
+from kvorum.common.keyranges import get_prefix_range_end
 from kvorum.common.log import get_logger
 from kvorum.common.types import MemberID, Revision
-from kvorum.member.bootstrap.discovery_client import BadEndpoint, DiscoveryClient
-from kvorum.member.bootstrap.discovery_registry import DiscoveryRegistry, RegistryError, parse_size
-from kvorum.member.server.errors import DiscoveryFailed
+from kvorum.member.bootstrap.discovery_client import DiscoveryClient, DiscoveryConfigError
+from kvorum.member.bootstrap.discovery_registry import (
+    DiscoveryRegistry,
+    DiscoveryRegistryError,
+    parse_cluster_size,
+)
+from kvorum.member.server.errors import DiscoveryError
 
-MAX_DOUBLINGS: Final = 8
+MAX_BACKOFF_EXPONENT: Final = 8
 """The maximum pause between two attempts is two to this power, in seconds."""
 
-RetryDelay = Callable[[int], float]
+BackoffFunction = Callable[[int], float]
 T = TypeVar("T")
 
 lg = get_logger()
 
 
-def backoff_of_etcd(attempt: int) -> float:
+def exponential_backoff(attempt: int) -> float:
     """Return the seconds to wait after ``attempt`` consecutive failures: 2, 4, 8 and so on, up to
     256."""
-    return float(1 << min(attempt, MAX_DOUBLINGS))
+    return float(1 << min(attempt, MAX_BACKOFF_EXPONENT))
 
 
-async def join_discovery(
+async def register_and_wait_for_peers(
     config: ServerConfig,
     member: MemberID,
     registration: str,
     *,
-    backoff: RetryDelay = backoff_of_etcd,
+    backoff: BackoffFunction = exponential_backoff,
 ) -> str:
     """Register this member as ``registration``, in the format ``name=url``. Return the
     registrations of all members, separated by commas.
@@ -59,21 +63,27 @@ async def join_discovery(
     """
     try:
         client = DiscoveryClient(config)
-    except BadEndpoint as error:
-        raise DiscoveryFailed(str(error)) from None
+    except DiscoveryConfigError as error:
+        raise DiscoveryError(str(error)) from None
     try:
-        joined = await _Discovery(client, config, member, backoff).join(registration)
-    except (RegistryError, Error) as error:
+        initial_cluster = await _DiscoverySession(
+            client, config, member, backoff
+        ).register_and_wait(registration)
+    except (DiscoveryRegistryError, Error) as error:
         # The token and the endpoints in the log line show the operator which service was used.
-        lg.error("discovery failed to join cluster", **_place(config), error=error)
-        raise DiscoveryFailed(f"failed to join discovery cluster ({error})") from None
+        lg.error("discovery failed to join cluster", **_discovery_log_fields(config), error=error)
+        raise DiscoveryError(f"failed to join discovery cluster ({error})") from None
     finally:
         await client.close()
-    lg.info("discovery joined cluster successfully", **_place(config), cluster=joined)
-    return joined
+    lg.info(
+        "discovery joined cluster successfully",
+        **_discovery_log_fields(config),
+        cluster=initial_cluster,
+    )
+    return initial_cluster
 
 
-def _place(config: ServerConfig) -> dict[str, str]:
+def _discovery_log_fields(config: ServerConfig) -> dict[str, str]:
     return {
         "discovery_token": config.discovery_token,
         "discovery_endpoints": ",".join(config.discovery_endpoints),
@@ -81,26 +91,26 @@ def _place(config: ServerConfig) -> dict[str, str]:
 
 
 @dataclass(eq=False, repr=False)
-class _Discovery:
+class _DiscoverySession:
     """Registers one member, and waits until the cluster is complete."""
 
     client: DiscoveryClient
     config: ServerConfig
     member: MemberID
-    backoff: RetryDelay
+    backoff: BackoffFunction
 
     def __post_init__(self) -> None:
         self._registry = DiscoveryRegistry(self.config.discovery_token)
         self._failures = 0
 
-    async def join(self, registration: str) -> str:
+    async def register_and_wait(self, registration: str) -> str:
         """Return the registrations of all members. Raises RegistryError."""
         registry = self._registry
         # First check whether the cluster is full, because a member that is too late must not leave
         # a key behind.
-        await self._repeat("cluster status check", self._check)
-        key = registry.key_of(self.member)
-        await self._repeat(
+        await self._call_with_retries("cluster status check", self._load_registry)
+        key = registry.member_key(self.member)
+        await self._call_with_retries(
             "register member itself", lambda: self.client.put(key, registration.encode())
         )
         lg.info(
@@ -108,7 +118,7 @@ class _Discovery:
         )
         # Check again, because other members may have registered since the first check, and taken
         # the last places.
-        size, revision = await self._repeat("cluster status check", self._check)
+        size, revision = await self._call_with_retries("cluster status check", self._load_registry)
         while len(registry) < size:
             lg.info(
                 "waiting for peers from discovery service",
@@ -116,68 +126,74 @@ class _Discovery:
                 found_peers=len(registry),
             )
             try:
-                await self._watch(size, revision)
+                await self._wait_for_peers(size, revision)
             except (Error, RpcError) as error:
-                await self._pause("watch for peers", error)
-                size, revision = await self._repeat("cluster status check", self._check)
+                await self._back_off("watch for peers", error)
+                size, revision = await self._call_with_retries(
+                    "cluster status check", self._load_registry
+                )
         lg.info("found all needed peers from discovery service", cluster_size=size)
-        return registry.initial_cluster(size)
+        return registry.format_initial_cluster(size)
 
-    async def _check(self) -> tuple[int, Revision]:
+    async def _load_registry(self) -> tuple[int, Revision]:
         """Read which members have registered. Return the size of the cluster, and the service's
         revision at which the members were read, after which a watch must start. Raise RegistryError
         if the size is missing or invalid, or if the cluster is complete without this member."""
         registry = self._registry
         # The operator wrote the size there before starting the first member.
-        found = await self.client.range(registry.size_key)
-        size = parse_size(found.kvs[0].value if found.kvs else None)
-        listed = await self.client.range(registry.members_key, end_of(registry.members_key))
+        size_response = await self.client.range(registry.size_key)
+        size = parse_cluster_size(size_response.kvs[0].value if size_response.kvs else None)
+        members_response = await self.client.range(
+            registry.members_key, get_prefix_range_end(registry.members_key)
+        )
         # The watch that follows starts after this read, so no member is missed or counted twice.
         registry.clear()
-        for kv in listed.kvs:
-            self._add(kv.key, kv.value, kv.create_revision)
-        registry.require_room(self.member, size)
-        return size, Revision(listed.header.revision)
+        for kv in members_response.kvs:
+            self._add_peer(kv.key, kv.value, kv.create_revision)
+        registry.check_not_full(self.member, size)
+        return size, Revision(members_response.header.revision)
 
-    async def _watch(self, size: int, revision: Revision) -> None:
+    async def _wait_for_peers(self, size: int, revision: Revision) -> None:
         """Add the members that register after ``revision``, until there are ``size``. Raise
         RpcError, or RegistryError if the service ends the watch."""
         key = self._registry.members_key
-        async with aclosing(self.client.watch(key, end_of(key), revision + 1)) as events:
+        async with aclosing(
+            self.client.watch(key, get_prefix_range_end(key), revision + 1)
+        ) as events:
             async for event in events:
-                self._add(event.kv.key, event.kv.value, event.kv.create_revision)
+                self._add_peer(event.kv.key, event.kv.value, event.kv.create_revision)
                 if len(self._registry) >= size:
                     return
         # A watch never ends normally, so there is a problem with the service.
-        raise RegistryError("the discovery service ended the watch")
+        raise DiscoveryRegistryError("the discovery service ended the watch")
 
-    def _add(self, key: bytes, value: bytes, create_revision: int) -> None:
-        problem = self._registry.add(key, value, create_revision)
+    def _add_peer(self, key: bytes, value: bytes, create_revision: int) -> None:
+        problem = self._registry.add_member(key, value, create_revision)
         fields = {"member_key": key.decode(), "member_info": value.decode("utf-8", "replace")}
         if problem:
             lg.warn(problem, **fields)
         else:
             lg.info("found peer from discovery service", **fields)
 
-    async def _repeat(self, step: str, work: Callable[[], Awaitable[T]]) -> T:
-        """Call ``work`` until the service responds, and return the result."""
+    async def _call_with_retries(self, step: str, operation: Callable[[], Awaitable[T]]) -> T:
+        """Call ``operation`` until the service responds, and return the result."""
         while True:
             try:
-                result = await work()
+                result = await operation()
             except Error as error:
                 if error.message == AuthFailed.message:
                     raise  # retrying does not help with a wrong password
-                await self._pause(step, error)
+                await self._back_off(step, error)
             else:
                 self._failures = 0
                 return result
 
-    async def _pause(self, step: str, error: Exception) -> None:
+    async def _back_off(self, step: str, error: Exception) -> None:
         self._failures += 1
         # Wait longer after each failure, because a whole cluster may be waiting for the same
         # service.
-        seconds = self.backoff(self._failures)
+        delay = self.backoff(self._failures)
         lg.warn(
-            "retry connecting to discovery service", reason=step, backoff=seconds, error=str(error)
+            "retry connecting to discovery service", reason=step, backoff=delay, error=str(error)
         )
-        await asyncio.sleep(seconds)
+        await asyncio.sleep(delay)

@@ -16,56 +16,56 @@ from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.membership import ClusterMember, RaftCluster, changes
 from kvorum.member.raft.codec import decode_conf_change, encode_conf_change
 from kvorum.member.raft.types import ConfChange, ConfChangeType, Entry, EntryType, HardState
-from kvorum.member.server.errors import BadDataDirectory
+from kvorum.member.server.errors import BadDataDirectoryError
 from kvorum.member.wal.reading import ReadResult
 from kvorum.member.wal.snapshot import SnapshotRecord
 
 lg = get_logger()
 
 
-class Forced(NamedTuple):
-    """The new log: the entries ``kept`` from the old one, followed by those ``added``. The caller
+class ForcedClusterLog(NamedTuple):
+    """The new log: the entries ``retained`` from the old one, followed by those ``added``. The caller
     must write ``added`` to the log, together with ``hard_state``."""
 
     hard_state: HardState
-    kept: list[Entry]
+    retained: list[Entry]
     added: list[Entry]
 
 
-def force_new_cluster(
+def build_forced_cluster_log(
     log: ReadResult,
-    start: SnapshotRecord,
+    snapshot: SnapshotRecord,
     applied: Index,
     cluster: RaftCluster,
     peer_urls: tuple[str, ...],
-) -> Forced:
+) -> ForcedClusterLog:
     """Plan the log of a cluster that has only this member. This writes nothing.
 
-    ``log`` contains the entries after the snapshot ``start``. ``cluster`` contains the members as
+    ``log`` contains the entries after the snapshot ``snapshot``. ``cluster`` contains the members as
     of the entry ``applied``; later entries may add and remove some.
 
     Raises:
         BadDataDirectory: the member was removed from its cluster, so its data may be old.
     """
-    kept = without_leftovers(log.entries, start)
-    last = Index(start.index + len(kept))
-    assert not kept or kept[-1].index == last, (kept[-1].index, last)
-    members, removed = _members_at_end(cluster, kept, applied)
+    retained = drop_stale_entries(log.entries, snapshot)
+    last_index = Index(snapshot.index + len(retained))
+    assert not retained or retained[-1].index == last_index, (retained[-1].index, last_index)
+    members, removed = _replay_conf_changes(cluster, retained, applied)
     # The other members continued without this one, so their clients' later writes are missing in
     # its data.
     if cluster.local in removed:
-        raise BadDataDirectory(
+        raise BadDataDirectoryError(
             f"member {cluster.local:x} was removed from its cluster, so its data may be old. To"
             " force a new cluster, use the data of another member, or a snapshot"
         )
     added: list[Entry] = []
     # The new entries must not have a lower term than those before them.
-    term = max(log.hard_state.term, kept[-1].term if kept else start.term, Term(1))
-    for change in _changes(members, cluster.local, peer_urls):
-        index = Index(last + len(added) + 1)
+    term = max(log.hard_state.term, retained[-1].term if retained else snapshot.term, Term(1))
+    for change in _build_single_member_changes(members, cluster.local, peer_urls):
+        index = Index(last_index + len(added) + 1)
         added.append(Entry(term, index, *encode_conf_change(change)))
     # A cluster of one needs no vote to commit an entry.
-    commit = Index(last + len(added))
+    commit = Index(last_index + len(added))
     lg.info(
         "forcing restart member",
         cluster_id=f"{cluster.id:x}",
@@ -74,17 +74,17 @@ def force_new_cluster(
         commit_index=commit,
         removed=[f"{member:x}" for member in members if member != cluster.local],
     )
-    return Forced(HardState(term, log.hard_state.vote, commit), kept, added)
+    return ForcedClusterLog(HardState(term, log.hard_state.vote, commit), retained, added)
 
 
-def without_leftovers(entries: list[Entry], start: SnapshotRecord) -> list[Entry]:
+def drop_stale_entries(entries: list[Entry], snapshot: SnapshotRecord) -> list[Entry]:
     """Cut off old entries that a leader's snapshot has replaced, but which still follow it in the
     file. They are recognized by their terms, which never decrease in a log.
 
     Example: the snapshot is at index 10 in term 3, and entry 11 of term 2 follows. This entry is
     older than the snapshot, so it is dropped, together with all entries after it.
     """
-    term = start.term
+    term = snapshot.term
     for position, entry in enumerate(entries):
         if entry.term < term:
             return entries[:position]
@@ -92,12 +92,12 @@ def without_leftovers(entries: list[Entry], start: SnapshotRecord) -> list[Entry
     return entries
 
 
-def _members_at_end(
+def _replay_conf_changes(
     cluster: RaftCluster, entries: Iterable[Entry], applied: Index
 ) -> tuple[dict[MemberID, bool], set[MemberID]]:
     """Return the members after the last entry, each with whether it is a learner, and all ids that
     were removed."""
-    members = {member.id: member.is_learner for member in cluster.sorted()}
+    members = {member.id: member.is_learner for member in cluster.sorted_members()}
     removed = set(cluster.removed)
     for entry in entries:
         # The member list comes from the database, which contains the changes up to ``applied``.
@@ -114,15 +114,17 @@ def _members_at_end(
     return members, removed
 
 
-def _changes(
+def _build_single_member_changes(
     members: dict[MemberID, bool], local: MemberID, peer_urls: tuple[str, ...]
 ) -> list[ConfChange]:
     """Return the changes that leave only this member. It first becomes a voter, because there must
     always be one. Then the others are removed."""
-    made: list[ConfChange] = []
+    local_changes: list[ConfChange] = []
     if local not in members:  # the entry that adds this member has not arrived yet
-        made.append(changes.adding(ClusterMember(local, peer_urls)))
+        local_changes.append(changes.make_add_change(ClusterMember(local, peer_urls)))
     elif members[local]:
-        made.append(changes.promoting(local))
+        local_changes.append(changes.make_promote_change(local))
     # One entry per member, because a conf change of this kind can contain only one.
-    return made + [changes.removing(member) for member in sorted(members) if member != local]
+    return local_changes + [
+        changes.make_remove_change(member) for member in sorted(members) if member != local
+    ]

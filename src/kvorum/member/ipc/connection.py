@@ -1,7 +1,7 @@
 """The connection between a member's two processes: messages in both directions, in order.
 
-Each side calls named functions of the other one, and either waits for the result (`ask`) or does
-not (`tell`). All messages of one turn of the event loop are sent together. They consist of Python's
+Each side calls named functions of the other one, and either waits for the result (`request`) or does
+not (`notify`). All messages of one turn of the event loop are sent together. They consist of Python's
 basic types and are encoded with ``marshal``, which is several times as fast as JSON. Both processes
 run the same code, so there are no versions to consider.
 """
@@ -16,20 +16,20 @@ from itertools import count
 from typing import Any, Final, cast
 
 from kvorum.common.errors import Code, EtcdError, status_for_exception
-from kvorum.common.failures import log_failure
+from kvorum.common.failures import log_request_error
 
-_SIZE: Final = 4
+_LENGTH_PREFIX_BYTES: Final = 4
 # The kinds of messages.
-_TELL, _ASK, _ANSWER, _REFUSE, _CANCEL = range(5)
+_NOTIFY, _REQUEST, _RESPONSE, _ERROR, _CANCEL = range(5)
 
-Function = Callable[..., Any]
+MessageHandler = Callable[..., Any]
 """Handles a message. The result can be a coroutine."""
 
 
-class Disconnected(
+class DisconnectedError(
     EtcdError, code=Code.UNAVAILABLE, message="kvorum: this member's sidecar process was restarted"
 ):
-    """Raised by `ProcessConnection.ask` if the other process ends before it has answered."""
+    """Raised by `ProcessConnection.request` if the other process ends before it has answered."""
 
 
 class RemoteError(EtcdError):
@@ -43,63 +43,63 @@ class RemoteError(EtcdError):
 
 class ProcessConnection(asyncio.Protocol):
     """One end of the connection. ``handlers`` has the functions that the other end can call, by
-    name. ``lost`` is called when the other process has closed its end."""
+    name. ``on_disconnect`` is called when the other process has closed its end."""
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        handlers: Mapping[str, Function],
-        lost: Callable[[], None],
+        handlers: Mapping[str, MessageHandler],
+        on_disconnect: Callable[[], None],
     ) -> None:
         self._loop = loop
         self._handlers = handlers
-        self._lost = lost
+        self._on_disconnect = on_disconnect
         self._transport: asyncio.WriteTransport | None = None
-        self._unsent: list[tuple[Any, ...]] = []
-        self._received = bytearray()
-        self._numbers = count(1)
-        self._asked: dict[int, asyncio.Future[Any]] = {}
-        self._answering: dict[int, asyncio.Task[None]] = {}
+        self._outbox: list[tuple[Any, ...]] = []
+        self._buffer = bytearray()
+        self._request_ids = count(1)
+        self._pending_requests: dict[int, asyncio.Future[Any]] = {}
+        self._handler_tasks: dict[int, asyncio.Task[None]] = {}
 
-    def tell(self, name: str, *arguments: Any) -> None:
+    def notify(self, name: str, *arguments: Any) -> None:
         """Call a function of the other process, without waiting for it. This does nothing if the
         process has ended."""
         if self._transport is not None:
-            self._send(_TELL, 0, name, arguments)
+            self._send(_NOTIFY, 0, name, arguments)
 
-    async def ask(self, name: str, *arguments: Any) -> Any:
+    async def request(self, name: str, *arguments: Any) -> Any:
         """Call a function of the other process, and return its result. If the caller is canceled,
         so is the function.
 
         Raises:
             EtcdError: the function has failed, or the process has ended.
         """
-        number = next(self._numbers)
-        self._asked[number] = answer = self._loop.create_future()
-        self._send(_ASK, number, name, arguments)
+        request_id = next(self._request_ids)
+        self._pending_requests[request_id] = future = self._loop.create_future()
+        self._send(_REQUEST, request_id, name, arguments)
         try:
-            return await answer
+            return await future
         finally:
-            if self._asked.pop(number, None) is not None and answer.cancelled():
-                self._send(_CANCEL, number)
+            if self._pending_requests.pop(request_id, None) is not None and future.cancelled():
+                self._send(_CANCEL, request_id)
 
     @property
-    def unsent(self) -> int:
+    def unsent_bytes(self) -> int:
         """The number of bytes that the other process has not accepted yet."""
         return 0 if self._transport is None else self._transport.get_write_buffer_size()
 
     def _send(self, *message: Any) -> None:
         if self._transport is None:
-            raise Disconnected
-        if not self._unsent:
+            raise DisconnectedError
+        if not self._outbox:
             self._loop.call_soon(self._flush)
-        self._unsent.append(message)
+        self._outbox.append(message)
 
     def _flush(self) -> None:
-        messages, self._unsent = self._unsent, []
+        messages, self._outbox = self._outbox, []
         if self._transport is not None:
             data = marshal.dumps(messages)
-            self._transport.write(len(data).to_bytes(_SIZE, "big") + data)
+            self._transport.write(len(data).to_bytes(_LENGTH_PREFIX_BYTES, "big") + data)
 
     def close(self) -> None:
         if self._transport is not None:
@@ -112,72 +112,72 @@ class ProcessConnection(asyncio.Protocol):
         self._transport = cast(asyncio.WriteTransport, transport)
 
     def data_received(self, data: bytes) -> None:
-        received = self._received
-        received += data
-        while len(received) >= _SIZE:
-            end = _SIZE + int.from_bytes(received[:_SIZE], "big")
-            if len(received) < end:
+        buffer = self._buffer
+        buffer += data
+        while len(buffer) >= _LENGTH_PREFIX_BYTES:
+            end = _LENGTH_PREFIX_BYTES + int.from_bytes(buffer[:_LENGTH_PREFIX_BYTES], "big")
+            if len(buffer) < end:
                 return
-            messages = marshal.loads(received[_SIZE:end])
-            del received[:end]
+            messages = marshal.loads(buffer[_LENGTH_PREFIX_BYTES:end])
+            del buffer[:end]
             for message in messages:
-                self._handle(*message)
+                self._dispatch_message(*message)
 
     def connection_lost(self, error: Exception | None) -> None:
         if self._transport is None:
             return
         self._transport = None
-        for answer in self._asked.values():
-            if not answer.done():
-                answer.set_exception(Disconnected())
-        self._asked.clear()
-        for task in self._answering.values():
+        for future in self._pending_requests.values():
+            if not future.done():
+                future.set_exception(DisconnectedError())
+        self._pending_requests.clear()
+        for task in self._handler_tasks.values():
             task.cancel()
-        self._lost()
+        self._on_disconnect()
 
     # Messages
 
-    def _handle(self, kind: int, number: int, *content: Any) -> None:
-        if kind == _TELL:
-            name, arguments = content
+    def _dispatch_message(self, kind: int, request_id: int, *payload: Any) -> None:
+        if kind == _NOTIFY:
+            name, arguments = payload
             try:
                 self._handlers[name](*arguments)
             except Exception as error:
-                log_failure(name, error)
-        elif kind == _ASK:
-            task = self._loop.create_task(self._answer(number, *content))
-            self._answering[number] = task
-            task.add_done_callback(lambda _: self._answering.pop(number, None))
+                log_request_error(name, error)
+        elif kind == _REQUEST:
+            task = self._loop.create_task(self._handle_request(request_id, *payload))
+            self._handler_tasks[request_id] = task
+            task.add_done_callback(lambda _: self._handler_tasks.pop(request_id, None))
         elif kind == _CANCEL:
-            if number in self._answering:
-                self._answering[number].cancel()
+            if request_id in self._handler_tasks:
+                self._handler_tasks[request_id].cancel()
         else:
-            answer = self._asked.pop(number, None)
-            if answer is None or answer.done():
+            future = self._pending_requests.pop(request_id, None)
+            if future is None or future.done():
                 return  # the caller was canceled
-            if kind == _ANSWER:
-                answer.set_result(content[0])
+            if kind == _RESPONSE:
+                future.set_result(payload[0])
             else:
-                answer.set_exception(_error(*content))
+                future.set_exception(_decode_error(*payload))
 
-    async def _answer(self, number: int, name: str, arguments: tuple[Any, ...]) -> None:
+    async def _handle_request(self, request_id: int, name: str, arguments: tuple[Any, ...]) -> None:
         try:
             result = self._handlers[name](*arguments)
-            answer: tuple[Any, ...] = (_ANSWER, number, await _finished(result))
+            response: tuple[Any, ...] = (_RESPONSE, request_id, await _await_if_needed(result))
         except EtcdError as error:
-            answer = (_REFUSE, number, int(error.code), error.message)
+            response = (_ERROR, request_id, int(error.code), error.message)
         except Exception as error:
-            log_failure(name, error)
+            log_request_error(name, error)
             code, message = status_for_exception(error)
-            answer = (_REFUSE, number, int(code), message)
+            response = (_ERROR, request_id, int(code), message)
         if self._transport is not None:
-            self._send(*answer)
+            self._send(*response)
 
 
-async def _finished(result: Any | Awaitable[Any]) -> Any:
+async def _await_if_needed(result: Any | Awaitable[Any]) -> Any:
     return await result if isawaitable(result) else result
 
 
-def _error(code: int, message: str) -> EtcdError:
-    known = EtcdError.by_message.get(message)
-    return RemoteError(code, message) if known is None else known()
+def _decode_error(code: int, message: str) -> EtcdError:
+    error_class = EtcdError.by_message.get(message)
+    return RemoteError(code, message) if error_class is None else error_class()

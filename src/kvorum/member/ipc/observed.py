@@ -11,31 +11,31 @@ from typing import Any, Final, NamedTuple
 from kvorum.common.types import MemberID
 from kvorum.member.membership import ClusterMember
 
-REFUSED, EMPTY, DONE = range(3)
+OUTCOME_REJECTED, OUTCOME_EMPTY, OUTCOME_OK = range(3)
 """The outcome of a request in the log: refused, or applied with an empty or another response."""
-HEAVY: Final = 64 * 1024
+LARGE_MESSAGE_BYTES: Final = 64 * 1024
 """Every request or response of at least this many bytes is reported, and not only some."""
 MEMBER_CHANGED: Final = "member"
 LEADER_CHANGED: Final = "leader"
-MANY_CHANGED: Final = "keys"
-MENDED: Final = "mended"
-"""Kinds of `News`. The others are kinds of requests."""
+MANY_KEYS_CHANGED: Final = "keys"
+RECORD_REPAIRED: Final = "mended"
+"""Kinds of `ClusterEvent`. The others are kinds of requests."""
 
 
-class ReportedWrites(NamedTuple):
-    """Who wrote the revisions from ``first`` on. ``numbers`` has two bytes for each of them: an
+class RevisionAuthorBatch(NamedTuple):
+    """Who wrote the revisions from ``first_revision`` on. ``writer_indexes`` has two bytes for each of them: an
     index of ``writers``, or 0 if the writer is unknown. ``time`` is in Unix milliseconds, and was
-    when this member received the entries. ``is_new`` is whether that was without delay."""
+    when this member received the entries. ``is_timely`` is whether that was without delay."""
 
-    first: int
+    first_revision: int
     time: int
-    is_new: bool
-    numbers: bytes
+    is_timely: bool
+    writer_indexes: bytes
     writers: list[tuple[str, str]]
     """Users and addresses. The first one is not used."""
 
 
-class Sample(NamedTuple):
+class RpcSample(NamedTuple):
     """A call that was examined, or a part of a stream. It represents ``calls`` similar ones.
 
     ``path`` is that of the method, and ``key`` the beginning of the first key in the request.
@@ -55,7 +55,7 @@ class Sample(NamedTuple):
     steps: list[tuple[str, float]] = []  # noqa: RUF012 - never changed
 
 
-class News(NamedTuple):
+class ClusterEvent(NamedTuple):
     """A request in the log that is not only about keys, or another event. ``time`` is in Unix
     seconds.
 
@@ -64,8 +64,8 @@ class News(NamedTuple):
     - `MEMBER_CHANGED`: the kind of change, the member's ID and its peer URLs
     - `LEADER_CHANGED`: the leader's ID (0: none), the term, and whether this member leads, and was
       asked to
-    - `MENDED`: the revision of a record that was damaged, and the member that had a copy
-    - `MANY_CHANGED`: the number of keys that a request has changed, how many of those that were
+    - `RECORD_REPAIRED`: the revision of a record that was damaged, and the member that had a copy
+    - `MANY_KEYS_CHANGED`: the number of keys that a request has changed, how many of those that were
       looked at were deleted, the number of these, and the first and the last of them
     """
 
@@ -74,10 +74,10 @@ class News(NamedTuple):
     content: Any
     user: str = ""
     revision: int = 0
-    outcome: int = DONE
+    outcome: int = OUTCOME_OK
 
 
-class LeaseNews(NamedTuple):
+class LeaseEvent(NamedTuple):
     """A lease was granted or, if ``ttl`` is 0, has ended. ``revision`` was the store's revision."""
 
     revision: int
@@ -86,26 +86,26 @@ class LeaseNews(NamedTuple):
     user: str
 
 
-class Observed(NamedTuple):
-    """Everything since the last report. ``time`` is in Unix seconds. If ``number`` is not the next
+class ActivityReport(NamedTuple):
+    """Everything since the last report. ``time`` is in Unix seconds. If ``sequence`` is not the next
     one, reports were dropped because the sidecar did not keep up. ``is_complete`` is whether
-    ``news`` and ``leases`` have everything."""
+    ``events`` and ``leases`` have everything."""
 
-    number: int
+    sequence: int
     time: float
     is_complete: bool
     revision: int
-    writes: list[ReportedWrites]
-    sampled: list[Sample]
-    exact: list[Sample]
+    writes: list[RevisionAuthorBatch]
+    sampled: list[RpcSample]
+    exact: list[RpcSample]
     """Large messages, and what streams have transferred: all of them, and not only a sample."""
-    late: list[Sample]
+    slow_calls: list[RpcSample]
     """Calls that were slow enough to be logged."""
-    ended: dict[str, int]
+    finished_calls: dict[str, int]
     """Finished calls by method."""
-    news: list[News]
-    leases: list[LeaseNews]
-    syncs: list[float]
+    events: list[ClusterEvent]
+    leases: list[LeaseEvent]
+    fsync_durations: list[float]
     """Durations of the log's syncs in seconds."""
     calls: float
     """Calls since the start of the member."""
@@ -119,22 +119,22 @@ class Observed(NamedTuple):
     """All members, if they may have changed."""
 
 
-def read_report(message: tuple[Any, ...]) -> Observed:
+def decode_activity_report(message: tuple[Any, ...]) -> ActivityReport:
     """Return a report that was received as plain tuples."""
-    report = Observed(*message)
+    report = ActivityReport(*message)
     members = report.members
     return report._replace(
-        writes=[ReportedWrites(*one) for one in report.writes],
-        sampled=[Sample(*one) for one in report.sampled],
-        exact=[Sample(*one) for one in report.exact],
-        late=[Sample(*one) for one in report.late],
-        news=[News(*one) for one in report.news],
-        leases=[LeaseNews(*one) for one in report.leases],
-        members=None if members is None else [ClusterMember(*one) for one in members],
+        writes=[RevisionAuthorBatch(*row) for row in report.writes],
+        sampled=[RpcSample(*row) for row in report.sampled],
+        exact=[RpcSample(*row) for row in report.exact],
+        slow_calls=[RpcSample(*row) for row in report.slow_calls],
+        events=[ClusterEvent(*row) for row in report.events],
+        leases=[LeaseEvent(*row) for row in report.leases],
+        members=None if members is None else [ClusterMember(*row) for row in members],
     )
 
 
-class Status(NamedTuple):
+class ServerStatus(NamedTuple):
     """The server's state at this moment, for the answers to clients' questions. Sizes are in
     bytes."""
 
@@ -144,7 +144,7 @@ class Status(NamedTuple):
     committed: int
     applied: int
     revision: int
-    matches: dict[MemberID, int]
+    match_indexes: dict[MemberID, int]
     """For the leader: the last entry that each member has in its log, if known."""
     alarms: list[tuple[int, int]]
     """The member's ID and the number of each alarm."""
@@ -155,9 +155,9 @@ class Status(NamedTuple):
     compacted: int
     """The revision of the last compaction."""
     memory: int
-    log_waits: float
+    wal_stall_seconds: float
     """Seconds for which the log's disk has not responded."""
-    last_words: list[bytes]
+    exit_reports: list[bytes]
     """The encoded last words of other members."""
     last_entry: tuple[int, int]
     """The term and the index of the last entry in the log."""

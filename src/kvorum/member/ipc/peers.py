@@ -5,15 +5,15 @@ from __future__ import annotations
 import ssl
 from typing import Final
 
-PATH: Final = "/kvorum/insight/"
+INSIGHT_PATH_PREFIX: Final = "/kvorum/insight/"
 """The path of these requests, which is followed by the name of the method."""
-NO_RESPONSE: Final = "no response within {:g} s"
+NO_RESPONSE_TEMPLATE: Final = "no response within {:g} s"
 
 
-def reason(error: Exception, patience: float) -> str:
-    """Describe briefly why a request failed. ``patience`` was its timeout in seconds."""
+def describe_request_error(error: Exception, timeout: float) -> str:
+    """Describe briefly why a request failed. ``timeout`` was its timeout in seconds."""
     if isinstance(error, TimeoutError):
-        return NO_RESPONSE.format(patience)
+        return NO_RESPONSE_TEMPLATE.format(timeout)
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate was rejected: {error.verify_message}"
     if isinstance(error, ssl.SSLError):

@@ -7,12 +7,12 @@ from typing import Final
 
 from kvorum.common.types import LeaseID
 
-SLACK: Final = 64
+STALE_ENTRY_ALLOWANCE: Final = 64
 """This many outdated entries are always allowed, so that a small queue is not rebuilt
 constantly."""
 
 
-class DueQueue:
+class DeadlineQueue:
     """Lease IDs sorted by time, in seconds. Each ID has at most one time.
 
     This is a heap in which the previous times of an ID remain as outdated entries, because removing
@@ -21,40 +21,43 @@ class DueQueue:
     """
 
     def __init__(self) -> None:
-        self._times: dict[LeaseID, float] = {}
+        self._deadlines: dict[LeaseID, float] = {}
         self._heap: list[tuple[float, LeaseID]] = []
 
     def __len__(self) -> int:
-        return len(self._times)
+        return len(self._deadlines)
 
-    def set(self, id: LeaseID, at: float) -> None:
+    def set(self, id: LeaseID, deadline: float) -> None:
         """Set the time of an ID, replacing its previous one."""
-        self._times[id] = at
-        heappush(self._heap, (at, id))
-        assert len(self._heap) >= len(self._times), (len(self._heap), len(self._times))
-        if len(self._heap) > 2 * len(self._times) + SLACK:
-            self._rebuild()
+        self._deadlines[id] = deadline
+        heappush(self._heap, (deadline, id))
+        assert len(self._heap) >= len(self._deadlines), (len(self._heap), len(self._deadlines))
+        if len(self._heap) > 2 * len(self._deadlines) + STALE_ENTRY_ALLOWANCE:
+            self._rebuild_heap()
 
     def discard(self, id: LeaseID) -> None:
         """Remove an ID if it is in the queue."""
-        if self._times.pop(id, None) is not None and len(self._heap) > 2 * len(self._times) + SLACK:
-            self._rebuild()
+        if (
+            self._deadlines.pop(id, None) is not None
+            and len(self._heap) > 2 * len(self._deadlines) + STALE_ENTRY_ALLOWANCE
+        ):
+            self._rebuild_heap()
 
-    def pop(self, now: float) -> LeaseID | None:
+    def pop_due(self, now: float) -> LeaseID | None:
         """Remove and return the ID with the earliest time, unless that is after ``now``."""
-        heap, times = self._heap, self._times
+        heap, deadlines = self._heap, self._deadlines
         while heap and heap[0][0] <= now:
-            time, id = heappop(heap)
-            if times.get(id) == time:  # otherwise, this is an outdated entry
-                del times[id]
+            deadline, id = heappop(heap)
+            if deadlines.get(id) == deadline:  # otherwise, this is an outdated entry
+                del deadlines[id]
                 return id
         return None
 
-    def reset(self, times: dict[LeaseID, float] | None = None) -> None:
-        """Replace everything with ``times``. The queue keeps and modifies this dict."""
-        self._times = {} if times is None else times
-        self._rebuild()
+    def reset(self, deadlines: dict[LeaseID, float] | None = None) -> None:
+        """Replace everything with ``deadlines``. The queue keeps and modifies this dict."""
+        self._deadlines = {} if deadlines is None else deadlines
+        self._rebuild_heap()
 
-    def _rebuild(self) -> None:
-        self._heap = [(at, id) for id, at in self._times.items()]
+    def _rebuild_heap(self) -> None:
+        self._heap = [(deadline, id) for id, deadline in self._deadlines.items()]
         heapify(self._heap)

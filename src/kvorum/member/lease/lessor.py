@@ -7,7 +7,7 @@ On the other members, leases never expire. Callers pass in the time, in seconds 
 clock.
 
 Operations from the log (`Lessor.grant`, `revoke`, `checkpoint`) have the same effect on all
-members, so they do not use a clock. Their consequences on the primary follow in `Lessor.settle`:
+members, so they do not use a clock. Their consequences on the primary follow in `Lessor.on_batch_applied`:
 new leases start to expire, and waiting callers are notified.
 """
 
@@ -21,35 +21,35 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from kvorum.common import errors
-from kvorum.common.instruments import Registry
+from kvorum.common.instruments import MetricRegistry
 from kvorum.common.telemetry import LeaseMetrics
 from kvorum.common.types import LeaseID
-from kvorum.member.lease.due import DueQueue
-from kvorum.member.lease.records import decode_record, encode_record, record_key
+from kvorum.member.lease.due import DeadlineQueue
+from kvorum.member.lease.records import decode_record, encode_record, encode_record_key
 
-MAX_TTL: Final = 9_000_000_000
+MAX_TTL_SECONDS: Final = 9_000_000_000
 """etcd's longest lease, in seconds. In nanoseconds, it still fits into 64 bits."""
 
 NO_LEASE: Final = LeaseID(0)
 
-Held = Callable[[LeaseID], Iterable[bytes]]
+LeaseKeyLoader = Callable[[LeaseID], Iterable[bytes]]
 """Returns the keys that were attached to a lease before the last restart, and still are."""
-Gone = Callable[[Exception], None]
+RevokeCallback = Callable[[Exception], None]
 """Called when a lease has ended, with the error for a renewal that came too late."""
 
 
-class NotPrimary(Exception):
+class NotPrimaryError(Exception):
     """Raised when this member is not the leader, so the request must go to the leader."""
 
     def __str__(self) -> str:
         return "not a primary lessor"
 
 
-class LeaseExpired(Exception):
-    """Raised when a lease has expired but has not been revoked yet. See `Lessor.when_gone`."""
+class LeaseExpiredError(Exception):
+    """Raised when a lease has expired but has not been revoked yet. See `Lessor.call_when_revoked`."""
 
 
-class CheckpointFirst(Exception):
+class CheckpointResetRequiredError(Exception):
     """Raised when a lease's last checkpoint must be reset to 0 through the log before a renewal.
 
     For example, suppose that a lease of 1000 s had 400 s left at its last checkpoint, and is
@@ -91,7 +91,7 @@ class LessorLimits(NamedTuple):
     """
     checkpoint_batch: int = 1000
     """The maximum number of leases in one checkpoint."""
-    waiters: int = 1000
+    max_waiters: int = 1000
     """The maximum number of renewals that can wait for the revocation of one lease."""
 
 
@@ -99,8 +99,8 @@ class Lease:
     """One lease. Times are in seconds.
 
     ``ttl`` is the full duration. ``remaining`` is the time left at the last checkpoint, or 0 if
-    there was none. Only the primary uses ``expiry`` (when the lease expires) and ``queued`` (when
-    the expiry queue checks it next). Invariant: until the lease has expired, ``queued`` is not
+    there was none. Only the primary uses ``expiry`` (when the lease expires) and ``queued_expiry`` (when
+    the expiry queue checks it next). Invariant: until the lease has expired, ``queued_expiry`` is not
     after ``expiry``.
     """
 
@@ -109,15 +109,15 @@ class Lease:
         self.ttl = ttl
         self.remaining = remaining
         self.expiry = math.inf
-        self.queued = math.inf
+        self.queued_expiry = math.inf
         self.renewed = False  # since this member became the primary
         self.keys: set[bytes] | None = None  # created with the first key; many leases have none
         self.key_bytes = 0
-        self.unread = False
+        self.needs_key_load = False
         """Whether the lease existed before the last restart, and its keys have not been needed
         since."""
 
-    def time(self) -> int:
+    def effective_ttl(self) -> int:
         """Return how many seconds the lease gets from a new primary or by a renewal."""
         return self.remaining if self.remaining > 0 else self.ttl
 
@@ -147,26 +147,26 @@ class Lessor:
         self.primary = False
         self._put = put
         self._delete = delete
-        self._checkpoints = checkpoints
-        self._persist = persist
+        self._checkpoints_enabled = checkpoints
+        self._should_persist = persist
         self._leases: dict[LeaseID, Lease] = {}
-        self._lease_of: dict[bytes, Lease] = {}
-        """The lease of each attached key. Invariant: the key is in the ``keys`` of that lease."""
-        self._held: Held = lambda lease: ()
-        self._expiries = DueQueue()
-        self._checkpoint_times = DueQueue()
+        self._lease_by_key: dict[bytes, Lease] = {}
+        """The lease of each attached key. Invariant: the key is in the ``iter_key_batches`` of that lease."""
+        self._key_loader: LeaseKeyLoader = lambda lease: ()
+        self._expiries = DeadlineQueue()
+        self._checkpoint_times = DeadlineQueue()
         """When the next checkpoint of each lease is due.
 
         Like `_expiries`, this is empty unless this member is the primary.
         """
-        self._waiting: dict[LeaseID, list[Gone]] = {}
+        self._revoke_waiters: dict[LeaseID, list[RevokeCallback]] = {}
         self._granted: list[Lease] = []
-        """Leases that were granted since the last `settle`, and have no expiry time yet."""
+        """Leases that were granted since the last `on_batch_applied`, and have no expiry time yet."""
         self._checkpointed: list[Lease] = []
-        """Leases with a checkpoint since the last `settle`, whose next one must be scheduled."""
-        self._ended: list[Gone] = []
-        """Callbacks for leases that were revoked since the last `settle`."""
-        self._metrics = metrics or LeaseMetrics(Registry())
+        """Leases with a checkpoint since the last `on_batch_applied`, whose next one must be scheduled."""
+        self._ready_callbacks: list[RevokeCallback] = []
+        """Callbacks for leases that were revoked since the last `on_batch_applied`."""
+        self._metrics = metrics or LeaseMetrics(MetricRegistry())
 
     # Granting, revoking and renewing
 
@@ -176,21 +176,21 @@ class Lessor:
         Raises:
             errors.LeaseNotFound: the ID is 0. The member that received the request must replace 0
             with an ID.
-            errors.LeaseTTLTooLarge: ``ttl`` is more than `MAX_TTL`.
+            errors.LeaseTTLTooLarge: ``ttl`` is more than `MAX_TTL_SECONDS`.
             errors.LeaseExist: the ID is already in use.
         """
         if not id:
             raise errors.LeaseNotFound
-        if ttl > MAX_TTL:
+        if ttl > MAX_TTL_SECONDS:
             raise errors.LeaseTTLTooLarge
         if id in self._leases:
             raise errors.LeaseExist
         if ttl < self.limits.min_ttl:
             ttl = self.limits.min_ttl
-        assert 0 < ttl <= MAX_TTL, (ttl, MAX_TTL)
+        assert 0 < ttl <= MAX_TTL_SECONDS, (ttl, MAX_TTL_SECONDS)
         lease = self._leases[id] = Lease(id, ttl)
-        self._put(record_key(id), encode_record(id, ttl, 0))
-        # There is no clock here. The lease starts to expire in `settle`.
+        self._put(encode_record_key(id), encode_record(id, ttl, 0))
+        # There is no clock here. The lease starts to expire in `on_batch_applied`.
         if self.primary:
             self._granted.append(lease)
         self._metrics.granted.value += 1
@@ -207,43 +207,43 @@ class Lessor:
         lease = self._leases.pop(id, None)
         if lease is None:
             raise errors.LeaseNotFound
-        keys = sorted(self._read(lease).keys or ())
+        keys = sorted(self._load_keys(lease).keys or ())
         for key in keys:
-            attached = self._lease_of.pop(key)
+            attached = self._lease_by_key.pop(key)
             assert attached is lease, (key, attached.id, id)
         self._expiries.discard(id)
         self._checkpoint_times.discard(id)
-        self._delete(record_key(id))
+        self._delete(encode_record_key(id))
         self._metrics.revoked.value += 1
-        # Waiting callers are notified in `settle`, once the whole batch is applied.
-        self._ended += self._waiting.pop(id, ())
+        # Waiting callers are notified in `on_batch_applied`, once the whole batch is applied.
+        self._ready_callbacks += self._revoke_waiters.pop(id, ())
         return keys
 
-    def settle(self, now: float) -> None:
+    def on_batch_applied(self, now: float) -> None:
         """Handle the consequences of the entries applied since the last call, on the primary.
 
         New leases start to expire. Callers that wait for the revocation of a lease are notified.
         """
         if self._granted or self._checkpointed:
-            self._begin_times(now)
-        if self._ended:
-            ended, self._ended = self._ended, []
-            for gone in ended:
-                gone(errors.LeaseNotFound())
+            self._schedule_deadlines(now)
+        if self._ready_callbacks:
+            callbacks, self._ready_callbacks = self._ready_callbacks, []
+            for callback in callbacks:
+                callback(errors.LeaseNotFound())
 
-    def _begin_times(self, now: float) -> None:
+    def _schedule_deadlines(self, now: float) -> None:
         """Set the expiry times of new leases, and schedule the next checkpoints."""
         assert self.primary, "only the primary lets time pass"
         granted, self._granted = self._granted, []
-        planned, self._checkpointed = self._checkpointed, []
+        checkpointed, self._checkpointed = self._checkpointed, []
         for lease in granted:
             if self._leases.get(lease.id) is lease:  # otherwise, it has already been revoked
-                lease.expiry = lease.queued = now + lease.ttl
+                lease.expiry = lease.queued_expiry = now + lease.ttl
                 self._expiries.set(lease.id, lease.expiry)
-        if self._checkpoints:
-            for lease in (*granted, *planned):
+        if self._checkpoints_enabled:
+            for lease in (*granted, *checkpointed):
                 if self._leases.get(lease.id) is lease:
-                    self._plan_checkpoint(lease, now)
+                    self._schedule_checkpoint(lease, now)
 
     def renew(self, id: LeaseID, now: float) -> int:
         """Renew a lease for its full duration, and return that duration.
@@ -251,74 +251,74 @@ class Lessor:
         Raises:
             NotPrimary: only the primary can renew leases.
             errors.LeaseNotFound: the lease does not exist.
-            LeaseExpired: it is too late. Use `when_gone` to respond when the lease is revoked.
+            LeaseExpired: it is too late. Use `call_when_revoked` to respond when the lease is revoked.
             CheckpointFirst: the lease has a checkpoint, which must be reset to 0 first.
         """
         if not self.primary:
-            raise NotPrimary
+            raise NotPrimaryError
         lease = self._leases.get(id)
         if lease is None:
             raise errors.LeaseNotFound
         # The revocation of the lease may already be in the log. If this reported a successful
         # renewal, the client would lose the lease anyway.
         if lease.expiry <= now:
-            raise LeaseExpired
-        if lease.remaining > 0 and self._checkpoints:
-            raise CheckpointFirst
-        self._refresh(lease, now)
+            raise LeaseExpiredError
+        if lease.remaining > 0 and self._checkpoints_enabled:
+            raise CheckpointResetRequiredError
+        self._refresh_expiry(lease, now)
         assert lease.expiry > now, (lease.expiry, now)
         self._metrics.renewed.value += 1
         return lease.ttl
 
-    def _refresh(self, lease: Lease, now: float) -> None:
+    def _refresh_expiry(self, lease: Lease, now: float) -> None:
         """Set the new expiry time of a renewed lease."""
         # The queue keeps the old time. It checks the lease at that time, and only then moves it to
         # its new time. A renewal therefore does not have to change the queue.
-        expiry = lease.expiry = now + lease.time()
+        expiry = lease.expiry = now + lease.effective_ttl()
         lease.renewed = True
-        if expiry < lease.queued:
-            lease.queued = expiry
+        if expiry < lease.queued_expiry:
+            lease.queued_expiry = expiry
             self._expiries.set(lease.id, expiry)
 
-    def when_gone(self, id: LeaseID, gone: Gone) -> None:
-        """Call ``gone`` with errors.LeaseNotFound once an expired lease has been revoked.
+    def call_when_revoked(self, id: LeaseID, callback: RevokeCallback) -> None:
+        """Call ``callback`` with errors.LeaseNotFound once an expired lease has been revoked.
 
         If this member stops being the primary first, the error is NotPrimary. If either has already
-        happened, ``gone`` is called immediately. Raises errors.RequestTooManyRequests if too many
+        happened, ``callback`` is called immediately. Raises errors.RequestTooManyRequests if too many
         renewals are waiting for this lease.
         """
         if not self.primary or id not in self._leases:
-            gone(errors.LeaseNotFound() if self.primary else NotPrimary())
+            callback(errors.LeaseNotFound() if self.primary else NotPrimaryError())
             return
-        waiting = self._waiting.setdefault(id, [])
-        if len(waiting) >= self.limits.waiters:
+        waiters = self._revoke_waiters.setdefault(id, [])
+        if len(waiters) >= self.limits.max_waiters:
             raise errors.RequestTooManyRequests
-        waiting.append(gone)
+        waiters.append(callback)
 
     # Reading
 
-    def has(self, id: LeaseID) -> bool:
+    def has_lease(self, id: LeaseID) -> bool:
         return id in self._leases
 
     def get(self, id: LeaseID) -> Lease | None:
         lease = self._leases.get(id)
-        return None if lease is None else self._read(lease)
+        return None if lease is None else self._load_keys(lease)
 
-    def peek(self, id: LeaseID) -> Lease | None:
+    def get_without_keys(self, id: LeaseID) -> Lease | None:
         """Like `get`, but the keys of the lease may be missing."""
         return self._leases.get(id)
 
-    def keys(self, id: LeaseID, size: int) -> Iterator[list[bytes]]:
+    def iter_key_batches(self, id: LeaseID, batch_size: int) -> Iterator[list[bytes]]:
         """Iterate over the keys attached to a lease, sorted.
 
-        If the lease does not exist, there are none. As in `leases`, this processes `size` keys at a
+        If the lease does not exist, there are none. As in `iter_id_batches`, this processes `batch_size` keys at a
         time, and some of the lists are empty.
         """
         lease = self.get(id)
         keys = list(lease.keys or ()) if lease is not None else []
-        return _in_order(keys, None, size)
+        return _sort_in_batches(keys, None, batch_size)
 
-    def has_room(self, id: LeaseID, key: bytes, max_keys: int, max_bytes: int) -> bool:
+    def can_attach(self, id: LeaseID, key: bytes, max_keys: int, max_bytes: int) -> bool:
         """Whether the keys of a lease would be within these limits after ``key`` is attached."""
         lease = self.get(id)
         if lease is None or lease.keys is None or key in lease.keys:
@@ -338,18 +338,18 @@ class Lessor:
             raise errors.LeaderChanged
         return TimeToLive(int(lease.expiry - now), lease.ttl)
 
-    def leases(self, size: int) -> Iterator[list[LeaseID]]:
+    def iter_id_batches(self, batch_size: int) -> Iterator[list[LeaseID]]:
         """Iterate over the IDs of all leases. As in etcd, the primary sorts them by remaining time.
 
-        Other members sort them by ID. There may be hundreds of thousands, so this processes `size`
+        Other members sort them by ID. There may be hundreds of thousands, so this processes `batch_size`
         leases at a time, and some of the lists are empty. Leases can be added and removed in
         between. The result contains those that existed when the first list was created.
         """
         leases, primary = list(self._leases.values()), self.primary
         # Keeping a tuple for each lease would make the garbage collector block the event loop.
-        order = attrgetter("expiry", "id") if primary else attrgetter("id")
-        for some in _in_order(leases, order, size):
-            yield [lease.id for lease in some]
+        sort_key = attrgetter("expiry", "id") if primary else attrgetter("id")
+        for batch in _sort_in_batches(leases, sort_key, batch_size):
+            yield [lease.id for lease in batch]
 
     # Keys
 
@@ -361,39 +361,39 @@ class Lessor:
         lease = self._leases.get(id)
         if lease is None:
             raise errors.LeaseNotFound
-        if lease.unread:
-            self._read(lease)
-        former = self._lease_of.get(key)
+        if lease.needs_key_load:
+            self._load_keys(lease)
+        previous = self._lease_by_key.get(key)
         # Like most puts, this one keeps the lease of its key.
-        if former is lease:
+        if previous is lease:
             return
-        if former is not None and former.keys is not None:
-            former.keys.discard(key)
-            former.key_bytes -= len(key)
-        self._join(lease, key)
+        if previous is not None and previous.keys is not None:
+            previous.keys.discard(key)
+            previous.key_bytes -= len(key)
+        self._add_key(lease, key)
 
-    def _join(self, lease: Lease, key: bytes) -> None:
+    def _add_key(self, lease: Lease, key: bytes) -> None:
         if lease.keys is None:
             lease.keys = set()
         if key not in lease.keys:
             lease.keys.add(key)
             lease.key_bytes += len(key)
-        self._lease_of[key] = lease
+        self._lease_by_key[key] = lease
 
-    def _read(self, lease: Lease) -> Lease:
+    def _load_keys(self, lease: Lease) -> Lease:
         """Return the lease with all its keys.
 
         They are not read at startup, because there may be millions.
         """
-        if lease.unread:
-            lease.unread = False
-            for key in self._held(lease.id):
-                self._join(lease, key)
+        if lease.needs_key_load:
+            lease.needs_key_load = False
+            for key in self._key_loader(lease.id):
+                self._add_key(lease, key)
         return lease
 
     def detach(self, key: bytes) -> None:
         """Detach a key from its lease, if it has one."""
-        lease = self._lease_of.pop(key, None)
+        lease = self._lease_by_key.pop(key, None)
         if lease is not None and lease.keys is not None:
             lease.keys.discard(key)
             lease.key_bytes -= len(key)
@@ -401,8 +401,8 @@ class Lessor:
     def detach_all(self, keys: Iterable[bytes]) -> None:
         """Detach many keys from their leases."""
         # Usually no key has a lease. In this case, a hundred thousand keys need not be looked up.
-        if self._lease_of:
-            for key in filter(self._lease_of.__contains__, keys):
+        if self._lease_by_key:
+            for key in filter(self._lease_by_key.__contains__, keys):
                 self.detach(key)
 
     # The role of the primary
@@ -419,21 +419,21 @@ class Lessor:
         self._granted.clear()
         self._checkpointed.clear()
         for lease in self._leases.values():
-            lease.expiry = now + extend + lease.time()
+            lease.expiry = now + extend + lease.effective_ttl()
             lease.renewed = False
         if len(self._leases) >= self.limits.revoke_rate:
-            self._spread(now, extend)
-        times = {}
+            self._spread_expiries(now, extend)
+        deadlines = {}
         for lease in self._leases.values():
-            times[lease.id] = lease.queued = lease.expiry
-        self._expiries.reset(times)
+            deadlines[lease.id] = lease.queued_expiry = lease.expiry
+        self._expiries.reset(deadlines)
         assert len(self._expiries) == len(self._leases), (len(self._expiries), len(self._leases))
         self._checkpoint_times.reset()
-        if self._checkpoints:
+        if self._checkpoints_enabled:
             for lease in self._leases.values():
-                self._plan_checkpoint(lease, now)
+                self._schedule_checkpoint(lease, now)
 
-    def _spread(self, now: float, extend: float) -> None:
+    def _spread_expiries(self, now: float, extend: float) -> None:
         """Prevent many leases from expiring at the same time after a change of leader.
 
         Up to three quarters of the revoke rate can expire within a window of one second. Further
@@ -457,7 +457,7 @@ class Lessor:
             if in_window > per_second:
                 delay = in_window / per_second - (lease.expiry - window_start)
                 window_end = window_start + delay
-                lease.expiry = now + extend + delay + lease.time()
+                lease.expiry = now + extend + delay + lease.effective_ttl()
 
     def demote(self) -> None:
         """Stop being the primary.
@@ -470,10 +470,10 @@ class Lessor:
         self._expiries.reset()
         self._checkpoint_times.reset()
         # Clients must send renewals to the new leader.
-        waiting, self._waiting = self._waiting, {}
-        for callbacks in waiting.values():
-            for gone in callbacks:
-                gone(NotPrimary())
+        waiters, self._revoke_waiters = self._revoke_waiters, {}
+        for callbacks in waiters.values():
+            for callback in callbacks:
+                callback(NotPrimaryError())
 
     def take_expired(self, now: float, limit: int = 500) -> list[LeaseID]:
         """Return the IDs of expired leases, at most ``limit``. The caller must have them revoked.
@@ -481,27 +481,27 @@ class Lessor:
         If a lease still exists after the retry interval, it is returned again. The result is empty
         unless this member is the primary.
         """
-        found: list[LeaseID] = []
-        while len(found) < limit:
-            id = self._expiries.pop(now)
+        expired: list[LeaseID] = []
+        while len(expired) < limit:
+            id = self._expiries.pop_due(now)
             if id is None:
                 break
             lease = self._leases[id]
-            # After a renewal, the old time remains in the queue (see `_refresh`).
+            # After a renewal, the old time remains in the queue (see `_refresh_expiry`).
             renewed = lease.expiry > now
-            lease.queued = lease.expiry if renewed else now + self.limits.retry_interval
-            assert renewed or lease.queued > now, (lease.queued, now)
-            self._expiries.set(id, lease.queued)
+            lease.queued_expiry = lease.expiry if renewed else now + self.limits.retry_interval
+            assert renewed or lease.queued_expiry > now, (lease.queued_expiry, now)
+            self._expiries.set(id, lease.queued_expiry)
             if not renewed:
-                found.append(id)
-        return found
+                expired.append(id)
+        return expired
 
     # Checkpoints
 
-    def _plan_checkpoint(self, lease: Lease, now: float) -> None:
+    def _schedule_checkpoint(self, lease: Lease, now: float) -> None:
         """Schedule the next checkpoint of a lease, if it has more than one interval left."""
         interval = self.limits.checkpoint_interval
-        if lease.time() > interval:
+        if lease.effective_ttl() > interval:
             self._checkpoint_times.set(lease.id, now + interval)
 
     def take_due_checkpoints(self, now: float) -> list[tuple[LeaseID, int]]:
@@ -512,15 +512,17 @@ class Lessor:
         """
         due: list[tuple[LeaseID, int]] = []
         while len(due) < self.limits.checkpoint_batch:
-            id = self._checkpoint_times.pop(now)
+            id = self._checkpoint_times.pop_due(now)
             if id is None:
                 break
             lease = self._leases[id]
-            left = math.ceil(lease.expiry - now)
-            if left >= lease.ttl:  # just renewed, so no checkpoint is needed for another interval
-                self._plan_checkpoint(lease, now)
-            elif left > 0:
-                due.append((id, left))
+            remaining = math.ceil(lease.expiry - now)
+            if (
+                remaining >= lease.ttl
+            ):  # just renewed, so no checkpoint is needed for another interval
+                self._schedule_checkpoint(lease, now)
+            elif remaining > 0:
+                due.append((id, remaining))
         return due
 
     def checkpoint(self, id: LeaseID, remaining: int) -> None:
@@ -534,8 +536,8 @@ class Lessor:
         if lease is None:
             return
         lease.remaining = remaining
-        if self._persist():
-            self._put(record_key(id), encode_record(id, lease.ttl, remaining))
+        if self._should_persist():
+            self._put(encode_record_key(id), encode_record(id, lease.ttl, remaining))
         if self.primary:
             self._checkpointed.append(lease)
 
@@ -544,34 +546,36 @@ class Lessor:
     def restore(self, records: Iterable[bytes]) -> None:
         """Replace all leases with the stored ``records``, and stop being the primary.
 
-        The records do not contain the attached keys, which `restored` provides. Raises
+        The records do not contain the attached keys, which `set_key_loader` provides. Raises
         google.protobuf.message.DecodeError if a record is invalid.
         """
         self.demote()
         self._leases = {}
-        self._lease_of = {}
+        self._lease_by_key = {}
         for value in records:
             id, ttl, remaining = decode_record(value)
             self._leases[id] = Lease(id, max(ttl, self.limits.min_ttl), remaining)
 
-    def restored(self, held: Held) -> None:
-        """Note that the keys were also read from scratch. ``held`` returns the keys of a lease."""
-        self._held = held
-        self._lease_of = {}
+    def set_key_loader(self, load_keys: LeaseKeyLoader) -> None:
+        """Note that the keys were also read from scratch. ``load_keys`` returns the keys of a lease."""
+        self._key_loader = load_keys
+        self._lease_by_key = {}
         for lease in self._leases.values():
-            lease.keys, lease.key_bytes, lease.unread = None, 0, True
+            lease.keys, lease.key_bytes, lease.needs_key_load = None, 0, True
 
 
-def _in_order(items: list[Any], key: Callable[[Any], Any] | None, size: int) -> Iterator[list[Any]]:
-    """Iterate over the items, sorted by ``key``, ``size`` at a time.
+def _sort_in_batches(
+    items: list[Any], key: Callable[[Any], Any] | None, batch_size: int
+) -> Iterator[list[Any]]:
+    """Iterate over the items, sorted by ``key``, ``batch_size`` at a time.
 
     Sorting everything at once would block the event loop, so this sorts parts and merges them.
     While it sorts the parts, it yields empty lists.
     """
     runs = []
-    for start in range(0, len(items), size):
-        runs.append(sorted(items[start : start + size], key=key))
+    for start in range(0, len(items), batch_size):
+        runs.append(sorted(items[start : start + batch_size], key=key))
         yield []
     ordered = merge(*runs, key=key)
-    while some := list(islice(ordered, size)):
-        yield some
+    while batch := list(islice(ordered, batch_size)):
+        yield batch

@@ -8,12 +8,12 @@ import struct
 from kvorum.common.pb import leasepb
 from kvorum.common.types import LeaseID
 
-_KEY = struct.Struct(">q")
+_KEY_STRUCT = struct.Struct(">q")
 
 
-def record_key(id: LeaseID) -> bytes:
+def encode_record_key(id: LeaseID) -> bytes:
     """Return the key of a lease's record: 8 bytes, big-endian, two's complement."""
-    return _KEY.pack(id)
+    return _KEY_STRUCT.pack(id)
 
 
 def encode_record(id: LeaseID, ttl: int, remaining: int) -> bytes:

@@ -3,17 +3,17 @@
 Start reading with ``member.py``, then ``cluster.py`` and ``quorum.py``.
 """
 
-from kvorum.member.membership.cluster import FutureVersion, RaftCluster
-from kvorum.member.membership.ids import cluster_id, member_id
+from kvorum.member.membership.cluster import RaftCluster, UnsupportedClusterVersionError
+from kvorum.member.membership.ids import compute_cluster_id, compute_member_id
 from kvorum.member.membership.member import ClusterMember
 from kvorum.member.membership.version import Version, parse_version
 
 __all__ = [
     "ClusterMember",
-    "FutureVersion",
     "RaftCluster",
+    "UnsupportedClusterVersionError",
     "Version",
-    "cluster_id",
-    "member_id",
+    "compute_cluster_id",
+    "compute_member_id",
     "parse_version",
 ]

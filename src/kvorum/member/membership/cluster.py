@@ -9,32 +9,32 @@ from collections.abc import Container, Iterable
 from typing import Final
 
 from kvorum.common import errors
-from kvorum.common.jsontext import go_json, parse_json
-from kvorum.common.types import Buckets, MemberID
+from kvorum.common.jsontext import encode_go_json, parse_json
+from kvorum.common.types import BucketStore, MemberID
 from kvorum.member.membership.member import ClusterMember
-from kvorum.member.membership.version import OWN, parse_version
+from kvorum.member.membership.version import MAX_SUPPORTED_VERSION, parse_version
 from kvorum.version import ETCD_VERSION
 
-_PENDING: Final = b"kvorumPendingMember"
-"""`kvorum.member.backend.bucket.PENDING_MEMBER`."""
+_PENDING_MEMBER_KEY: Final = b"kvorumPendingMember"
+"""`kvorum.member.backend.bucket.PENDING_MEMBER_KEY`."""
 
 
-class FutureVersion(ValueError):
+class UnsupportedClusterVersionError(ValueError):
     """Raised when the cluster version is too new for this member, which may not support all
     requests."""
 
 
-def check_version(text: str) -> None:
+def check_version_supported(text: str) -> None:
     """Raise FutureVersion if this member does not support a cluster version."""
     version = parse_version(text)
-    if version is None or version > OWN:
-        raise FutureVersion(
+    if version is None or version > MAX_SUPPORTED_VERSION:
+        raise UnsupportedClusterVersionError(
             f"the cluster version is {text}, but this member (compatible with etcd {ETCD_VERSION})"
-            f" supports only versions up to {OWN}"
+            f" supports only versions up to {MAX_SUPPORTED_VERSION}"
         )
 
 
-def _hex(member: MemberID) -> bytes:
+def _encode_member_key(member: MemberID) -> bytes:
     """Return a member's key in the buckets, in etcd's format."""
     return b"%x" % member
 
@@ -49,19 +49,19 @@ class RaftCluster:
     IDs in ``removed`` are never added again, because a removed member that is still running must
     not rejoin.
 
-    ``pending`` is a member that has yet to be added in the place of one that was just removed. Any
+    ``pending_replacement`` is a member that has yet to be added in the place of one that was just removed. Any
     other change of the members cancels this.
     """
 
     def __init__(
-        self, cluster_id: int, local: MemberID, backend: Buckets, *, max_learners: int = 1
+        self, cluster_id: int, local: MemberID, backend: BucketStore, *, max_learners: int = 1
     ) -> None:
         self.id = cluster_id
         self.local = local
         self.max_learners = max_learners
         self.members: dict[MemberID, ClusterMember] = {}
         self.removed: set[MemberID] = set()
-        self.pending: ClusterMember | None = None
+        self.pending_replacement: ClusterMember | None = None
         self.version = ""
         self.downgrade_target = ""
         self._backend = backend
@@ -80,19 +80,21 @@ class RaftCluster:
         # The keys are IDs in hex, as in etcd. The values have no meaning.
         for key, _ in self._backend.range("members_removed", b"", None):
             self.removed.add(MemberID(int(key, 16)))
-        pending = self._backend.get("meta", _PENDING)
+        pending = self._backend.get("meta", _PENDING_MEMBER_KEY)
         # A restore from this database starts a new cluster, which has removed nobody.
-        self.pending = ClusterMember.from_json(pending) if pending and self.removed else None
+        self.pending_replacement = (
+            ClusterMember.from_json(pending) if pending and self.removed else None
+        )
         version = (self._backend.get("cluster", b"clusterVersion") or b"").decode()
         # Check the version before using it, because a member that is too old must not start.
         if version:
-            check_version(version)
+            check_version_supported(version)
         self.version = version
         downgrade = self._backend.get("cluster", b"downgrade")
         fields = parse_json(downgrade or b"{}")
         self.downgrade_target = fields["target-version"] if fields.get("enabled") else ""
 
-    def sorted(self) -> list[ClusterMember]:
+    def sorted_members(self) -> list[ClusterMember]:
         """Return all members, sorted by ID."""
         return [self.members[key] for key in sorted(self.members)]
 
@@ -109,9 +111,9 @@ class RaftCluster:
         member = self.members.get(self.local)
         return member is not None and member.is_learner
 
-    def others(self) -> list[ClusterMember]:
+    def remote_members(self) -> list[ClusterMember]:
         """Return all members except the local one, sorted by ID."""
-        return [member for member in self.sorted() if member.id != self.local]
+        return [member for member in self.sorted_members() if member.id != self.local]
 
     # The rules for changes. They are checked in the same order as in etcd, so that clients get the
     # same error.
@@ -125,10 +127,10 @@ class RaftCluster:
             use.
             errors.TooManyLearners: it is a learner, and there already are ``max_learners``.
         """
-        self._refuse_removed(member.id)
+        self._check_not_removed(member.id)
         if member.id in self.members:
             raise errors.MemberExist
-        self._refuse_taken(member.peer_urls, self.members.values())
+        self._check_peer_urls_unused(member.peer_urls, self.members.values())
         if member.is_learner and len(self.learners()) >= self.max_learners:
             raise errors.TooManyLearners
 
@@ -138,7 +140,7 @@ class RaftCluster:
         Raises errors.MemberNotFound if there is no such member, and errors.MemberNotLearner if it
         is already a voter.
         """
-        if not self._known(member).is_learner:
+        if not self._require_member(member).is_learner:
             raise errors.MemberNotLearner
 
     def check_remove(self, member: MemberID) -> None:
@@ -150,7 +152,7 @@ class RaftCluster:
             committed any more. (etcd accepts this entry. Every member then crashes when it applies
             the entry, and again at every start.)
         """
-        self._known(member)
+        self._require_member(member)
         if self.voters() == [member]:
             raise errors.MemberNotEnoughStarted
 
@@ -160,53 +162,59 @@ class RaftCluster:
         Raises errors.MemberNotFound if there is no such member, and errors.PeerURLExist if another
         member has one of the URLs.
         """
-        self._known(member)
-        self._refuse_taken(peer_urls, (m for m in self.members.values() if m.id != member))
+        self._require_member(member)
+        self._check_peer_urls_unused(
+            peer_urls, (m for m in self.members.values() if m.id != member)
+        )
 
-    def _known(self, member: MemberID) -> ClusterMember:
+    def _require_member(self, member: MemberID) -> ClusterMember:
         """Return the member with this ID.
 
         Raises errors.MemberNotFound if there is none, or if it was removed.
         """
-        self._refuse_removed(member)
-        known = self.members.get(member)
-        if known is None:
+        self._check_not_removed(member)
+        existing = self.members.get(member)
+        if existing is None:
             raise errors.MemberNotFound
-        return known
+        return existing
 
-    def _refuse_removed(self, member: MemberID) -> None:
+    def _check_not_removed(self, member: MemberID) -> None:
         if member in self.removed:
             raise errors.MemberNotFound
 
     @staticmethod
-    def _refuse_taken(peer_urls: Iterable[str], by: Iterable[ClusterMember]) -> None:
-        """Raise errors.PeerURLExist if one of the members in ``by`` has one of the URLs."""
-        if not {url for m in by for url in m.peer_urls}.isdisjoint(peer_urls):
+    def _check_peer_urls_unused(peer_urls: Iterable[str], members: Iterable[ClusterMember]) -> None:
+        """Raise errors.PeerURLExist if one of the members in ``members`` has one of the URLs."""
+        if not {url for m in members for url in m.peer_urls}.isdisjoint(peer_urls):
             raise errors.PeerURLExist
 
     # The changes. The caller must have checked the corresponding rule first.
 
     def add(self, member: ClusterMember) -> None:
         """Add a member to the list, replacing any record with the same ID."""
-        known = member.id in self.members
-        assert known or member.id not in self.removed, f"{member.id:x} was removed before"
+        exists = member.id in self.members
+        assert exists or member.id not in self.removed, f"{member.id:x} was removed before"
         self.members[member.id] = member
-        self._backend.put("members", _hex(member.id), member.to_json())
+        self._backend.put("members", _encode_member_key(member.id), member.to_json())
 
     def promote(self, member: MemberID) -> None:
         """Promote a learner to a voter."""
         self.add(self.members[member]._replace(is_learner=False))
 
-    def follow(self, voters: Container[MemberID], learners: Container[MemberID]) -> list[MemberID]:
+    def reconcile_learner_flags(
+        self, voters: Container[MemberID], learners: Container[MemberID]
+    ) -> list[MemberID]:
         """Correct which members in the list are learners, based on raft's configuration.
 
         Returns the corrected members. etcd 3.5.1 to 3.5.19 does not store promotions, so a voter is
         still a learner in its list.
         """
-        wrong = [m for m in self.sorted() if m.id in (voters if m.is_learner else learners)]
-        for member in wrong:
+        mismatched = [
+            m for m in self.sorted_members() if m.id in (voters if m.is_learner else learners)
+        ]
+        for member in mismatched:
             self.add(member._replace(is_learner=not member.is_learner))
-        return [member.id for member in wrong]
+        return [member.id for member in mismatched]
 
     def set_peer_urls(self, member: MemberID, peer_urls: Iterable[str]) -> None:
         """Replace the peer URLs of a member."""
@@ -216,17 +224,17 @@ class RaftCluster:
         """Remove a member from the list, and prevent its ID from being reused."""
         self.members.pop(member, None)
         self.removed.add(member)
-        self._backend.delete("members", _hex(member))
+        self._backend.delete("members", _encode_member_key(member))
         # This is etcd's value. Only the key matters.
-        self._backend.put("members_removed", _hex(member), b"removed")
+        self._backend.put("members_removed", _encode_member_key(member), b"removed")
 
-    def set_pending(self, member: ClusterMember | None) -> None:
-        """Store ``pending``. Call this after every change of the members."""
+    def set_pending_replacement(self, member: ClusterMember | None) -> None:
+        """Store ``pending_replacement``. Call this after every change of the members."""
         if member is not None:
-            self._backend.put("meta", _PENDING, member.to_json())
-        elif self._backend.get("meta", _PENDING) is not None:
-            self._backend.delete("meta", _PENDING)
-        self.pending = member
+            self._backend.put("meta", _PENDING_MEMBER_KEY, member.to_json())
+        elif self._backend.get("meta", _PENDING_MEMBER_KEY) is not None:
+            self._backend.delete("meta", _PENDING_MEMBER_KEY)
+        self.pending_replacement = member
 
     def set_attributes(self, member: MemberID, name: str, client_urls: Iterable[str]) -> None:
         """Store the name and client URLs that a member has published.
@@ -234,10 +242,10 @@ class RaftCluster:
         Does nothing if the member was removed in the meantime, or was never in the list. In the
         latter case, etcd crashes.
         """
-        known = self.members.get(member)
-        if known is None:
+        existing = self.members.get(member)
+        if existing is None:
             return
-        self.add(known._replace(name=name, client_urls=tuple(client_urls)))
+        self.add(existing._replace(name=name, client_urls=tuple(client_urls)))
 
     def set_version(self, version: str) -> None:
         """Store the cluster version that the leader has proposed.
@@ -246,7 +254,7 @@ class RaftCluster:
         """
         # Check the version before storing it, because a member that does not support it must stop
         # with a clear error.
-        check_version(version)
+        check_version_supported(version)
         self.version = version
         self._backend.put("cluster", b"clusterVersion", version.encode())
 
@@ -255,4 +263,4 @@ class RaftCluster:
         self.downgrade_target = target if enabled else ""
         # etcd keeps the record after a downgrade was canceled, with "enabled" set to false.
         record = {"target-version": self.downgrade_target, "enabled": enabled}
-        self._backend.put("cluster", b"downgrade", go_json(record).encode())
+        self._backend.put("cluster", b"downgrade", encode_go_json(record).encode())

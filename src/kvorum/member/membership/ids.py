@@ -12,7 +12,9 @@ from collections.abc import Iterable
 from kvorum.common.types import MemberID
 
 
-def member_id(peer_urls: Iterable[str], token: str, *, unix_seconds: int | None = None) -> MemberID:
+def compute_member_id(
+    peer_urls: Iterable[str], token: str, *, unix_seconds: int | None = None
+) -> MemberID:
     """Return the ID of a member.
 
     When a cluster is created, the ID depends on the peer URLs and the cluster token. When a member
@@ -24,16 +26,16 @@ def member_id(peer_urls: Iterable[str], token: str, *, unix_seconds: int | None 
     text = "".join(sorted(peer_urls)) + token
     if unix_seconds is not None:
         text += str(unix_seconds)
-    return MemberID(_first_eight(text.encode("utf-8", "surrogateescape")))  # the original bytes
+    return MemberID(_hash_to_id(text.encode("utf-8", "surrogateescape")))  # the original bytes
 
 
-def cluster_id(members: Iterable[MemberID]) -> int:
+def compute_cluster_id(members: Iterable[MemberID]) -> int:
     """Return the ID of a cluster, from the IDs of its initial members."""
     # Sort the IDs, so that every member gets the same result, whatever order it has them in.
-    return _first_eight(b"".join(m.to_bytes(8, "big") for m in sorted(members)))
+    return _hash_to_id(b"".join(m.to_bytes(8, "big") for m in sorted(members)))
 
 
-def _first_eight(text: bytes) -> int:
+def _hash_to_id(data: bytes) -> int:
     # SHA-1 only creates an ID here, and does not provide security. etcd uses it, and all members
     # must agree.
-    return int.from_bytes(hashlib.sha1(text, usedforsecurity=False).digest()[:8], "big")
+    return int.from_bytes(hashlib.sha1(data, usedforsecurity=False).digest()[:8], "big")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from kvorum.common.jsontext import go_json, parse_json, texts
+from kvorum.common.jsontext import encode_go_json, parse_json, parse_string_list
 from kvorum.common.types import MemberID
 
 
@@ -30,9 +30,9 @@ class ClusterMember(NamedTuple):
         # Go omits empty fields.
         return cls(
             id=MemberID(fields["id"]),
-            peer_urls=texts(fields.get("peerURLs")),
+            peer_urls=parse_string_list(fields.get("peerURLs")),
             name=str(fields.get("name", "")),
-            client_urls=texts(fields.get("clientURLs")),
+            client_urls=parse_string_list(fields.get("clientURLs")),
             is_learner=bool(fields.get("isLearner", False)),
         )
 
@@ -46,4 +46,4 @@ class ClusterMember(NamedTuple):
             fields["name"] = self.name
         if self.client_urls:
             fields["clientURLs"] = list(self.client_urls)
-        return go_json(fields).encode()
+        return encode_go_json(fields).encode()

@@ -1,7 +1,7 @@
 """The rules of ``--strict-reconfig-check``: would the cluster still have a quorum after a change?
 
 These are etcd's rules. Learners do not count. A member counts as started once it has published its
-name, and as connected if the local member has been connected to it for `STEADY` seconds.
+name, and as connected if the local member has been connected to it for `HEALTH_INTERVAL_SECONDS` seconds.
 
 For example, one of three voters is down. Adding a fourth voter would raise the quorum to three
 while only two are running, so the cluster could not commit anything until the new member has
@@ -16,62 +16,66 @@ from typing import Final
 from kvorum.common.types import MemberID
 from kvorum.member.membership.member import ClusterMember
 
-STEADY: Final = 5.0
+HEALTH_INTERVAL_SECONDS: Final = 5.0
 """How long a member must have been connected to count as healthy, in seconds, as in etcd."""
 
-Connected = Callable[[MemberID], bool]
-"""Whether a member has been connected for `STEADY` seconds. True for the local member."""
+ConnectedPredicate = Callable[[MemberID], bool]
+"""Whether a member has been connected for `HEALTH_INTERVAL_SECONDS` seconds. True for the local member."""
 
 
-def majority(members: int) -> int:
-    """Return how many of ``members`` voters make a quorum."""
-    return members // 2 + 1
+def quorum_size(voters: int) -> int:
+    """Return how many of ``voters`` voters make a quorum."""
+    return voters // 2 + 1
 
 
-def _voters(members: Iterable[ClusterMember]) -> list[ClusterMember]:
+def _filter_voters(members: Iterable[ClusterMember]) -> list[ClusterMember]:
     return [member for member in members if not member.is_learner]
 
 
-def _started(members: Iterable[ClusterMember]) -> int:
+def _count_started(members: Iterable[ClusterMember]) -> int:
     return sum(1 for member in members if member.name)
 
 
-def enough_started_to_add(members: Iterable[ClusterMember]) -> bool:
+def has_started_quorum_after_add(members: Iterable[ClusterMember]) -> bool:
     """Whether the started voters would still be a quorum after adding a voter that has not started.
 
     A cluster of one can always be extended, although its new quorum of two requires the new member.
     Otherwise, it could never grow.
     """
-    voters = _voters(members)
-    started = _started(voters)
-    return (len(voters) == 1 and started == 1) or started >= majority(len(voters) + 1)
+    voters = _filter_voters(members)
+    started = _count_started(voters)
+    return (len(voters) == 1 and started == 1) or started >= quorum_size(len(voters) + 1)
 
 
-def enough_started_to_remove(members: Iterable[ClusterMember], leaving: MemberID) -> bool:
+def has_started_quorum_after_remove(members: Iterable[ClusterMember], leaving: MemberID) -> bool:
     """Whether the started voters would be a quorum without the member ``leaving``."""
-    staying = [member for member in _voters(members) if member.id != leaving]
-    return _started(staying) >= majority(len(staying))
+    remaining = [member for member in _filter_voters(members) if member.id != leaving]
+    return _count_started(remaining) >= quorum_size(len(remaining))
 
 
-def enough_started_to_promote(members: Iterable[ClusterMember]) -> bool:
+def has_started_quorum_after_promote(members: Iterable[ClusterMember]) -> bool:
     """Whether the started voters and the learner, which is running, would be a quorum."""
-    voters = _voters(members)
-    return _started(voters) + 1 >= majority(len(voters) + 1)
+    voters = _filter_voters(members)
+    return _count_started(voters) + 1 >= quorum_size(len(voters) + 1)
 
 
-def healthy_to_add(members: Iterable[ClusterMember], connected: Connected) -> bool:
+def has_connected_quorum_after_add(
+    members: Iterable[ClusterMember], is_connected: ConnectedPredicate
+) -> bool:
     """Whether the connected voters would still be a quorum after adding one that is not connected.
 
     A cluster of one can always be extended.
     """
-    voters = _voters(members)
-    active = sum(1 for member in voters if connected(member.id))
-    return len(voters) == 1 or active >= majority(len(voters) + 1)
+    voters = _filter_voters(members)
+    active = sum(1 for member in voters if is_connected(member.id))
+    return len(voters) == 1 or active >= quorum_size(len(voters) + 1)
 
 
-def healthy_to_remove(members: Iterable[ClusterMember], connected: Connected) -> bool:
+def has_connected_quorum_after_remove(
+    members: Iterable[ClusterMember], is_connected: ConnectedPredicate
+) -> bool:
     """Whether the connected voters would still be a quorum if one of them left."""
-    voters = _voters(members)
-    active = sum(1 for member in voters if connected(member.id))
+    voters = _filter_voters(members)
+    active = sum(1 for member in voters if is_connected(member.id))
     # Like etcd, this assumes that the leaving member is one of the connected voters.
     return active - 1 >= 1 + (len(voters) - 1) // 2

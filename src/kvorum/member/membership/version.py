@@ -15,7 +15,9 @@ from typing import Final, NamedTuple
 from kvorum.version import ETCD_VERSION, MIN_CLUSTER_VERSION
 
 # A semantic version. Anything after the three numbers (``-rc.0``, ``+build``) is ignored.
-_RELEASE: Final = re.compile(r"(\d{1,9})\.(\d{1,9})\.\d{1,9}(-[\w.-]+)?(\+[\w.-]+)?", re.ASCII)
+_SEMVER_PATTERN: Final = re.compile(
+    r"(\d{1,9})\.(\d{1,9})\.\d{1,9}(-[\w.-]+)?(\+[\w.-]+)?", re.ASCII
+)
 
 
 class Version(NamedTuple):
@@ -30,7 +32,7 @@ class Version(NamedTuple):
     def __str__(self) -> str:
         return f"{self.major}.{self.minor}.0"
 
-    def below(self) -> Version:
+    def previous_minor(self) -> Version:
         """Return the only version to which a cluster of this version can be downgraded."""
         return Version(self.major, self.minor - 1)
 
@@ -40,23 +42,23 @@ def parse_version(text: str) -> Version | None:
 
     Returns None for other text, such as ``not_decided`` or "".
     """
-    match = _RELEASE.fullmatch(text)
+    match = _SEMVER_PATTERN.fullmatch(text)
     return Version(int(match[1]), int(match[2])) if match else None
 
 
-def _release(text: str) -> Version:
+def _parse_required_version(text: str) -> Version:
     version = parse_version(text)
     assert version is not None, text
     return version
 
 
-OWN: Final = _release(ETCD_VERSION)
+MAX_SUPPORTED_VERSION: Final = _parse_required_version(ETCD_VERSION)
 """The newest cluster version that this member supports."""
-LOWEST: Final = _release(MIN_CLUSTER_VERSION)
+MIN_SUPPORTED_VERSION: Final = _parse_required_version(MIN_CLUSTER_VERSION)
 """The first version of a cluster if some of its members did not respond."""
 
 
-class InvalidDowngrade(Exception):
+class InvalidDowngradeError(Exception):
     """Raised when the cluster cannot be downgraded to the requested version.
 
     It can only be downgraded by one minor version at a time, and all members must have the same
@@ -64,7 +66,7 @@ class InvalidDowngrade(Exception):
     """
 
 
-def decide(
+def decide_cluster_version(
     current: Version | None, servers: Iterable[Version | None], target: Version | None
 ) -> Version | None:
     """Return the next cluster version, or None if it should not change.
@@ -76,26 +78,26 @@ def decide(
 
     Raises InvalidDowngrade if the target is not the version just below.
     """
-    found = list(servers)
-    known = [version for version in found if version is not None]
+    versions = list(servers)
+    reported = [version for version in versions if version is not None]
     # A member that does not respond may be older than all others.
-    lowest = min(known) if known and len(known) == len(found) else None
+    lowest = min(reported) if reported and len(reported) == len(versions) else None
     # A new cluster starts with a version that every member supports.
     if current is None:
-        return LOWEST if lowest is None else lowest
+        return MIN_SUPPORTED_VERSION if lowest is None else lowest
     if lowest is None:
         return None
     if target is not None:
-        return _decide_downgrade(current, lowest, target)
+        return _decide_downgrade_version(current, lowest, target)
     return lowest if current < lowest and current.major == lowest.major else None
 
 
-def _decide_downgrade(current: Version, lowest: Version, target: Version) -> Version | None:
+def _decide_downgrade_version(current: Version, lowest: Version, target: Version) -> Version | None:
     """Return the next version in a downgrade, or None if it is complete."""
     if target == current:
         return None
-    if target != current.below() or target != lowest.below():
-        raise InvalidDowngrade(
+    if target != current.previous_minor() or target != lowest.previous_minor():
+        raise InvalidDowngradeError(
             f"cannot downgrade to {target} from cluster version {current} with members at {lowest}"
         )
     return target

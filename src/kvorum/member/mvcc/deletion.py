@@ -9,60 +9,66 @@ from __future__ import annotations
 from bisect import bisect_right
 from itertools import compress
 
-from kvorum.member.backend import KEY_LIMIT
-from kvorum.member.mvcc.keyindex import KeyIndex, deleted_suffix, is_dead, is_leased, revision
-from kvorum.member.mvcc.kv import tombstone_head
+from kvorum.member.backend import LMDB_MAX_KEY_BYTES
+from kvorum.member.mvcc.keyindex import (
+    KeyIndex,
+    encode_tombstone_suffix,
+    entry_revision,
+    has_lease,
+    is_deleted_entry,
+)
+from kvorum.member.mvcc.kv import encode_tombstone_prefix
 
-Bounds = tuple[bytes, bytes | None]
+KeyRange = tuple[bytes, bytes | None]
 """The keys from the first one up to, but excluding, the second one. None means no upper bound."""
 
 
 class DeleteBatch:
     """The live ones of some keys, with what is needed to delete them. It is valid until one of the
-    keys is written. All lists except ``leased`` and ``long`` have one item per key."""
+    keys is written. All lists except ``leased_keys`` and ``long_keys`` have one item per key."""
 
     def __init__(self, keys: list[bytes], entries: list[KeyIndex]) -> None:
-        are_live = [not is_dead(entry) for entry in entries]
+        are_live = [not is_deleted_entry(entry) for entry in entries]
         if not all(are_live):
             keys, entries = list(compress(keys, are_live)), list(compress(entries, are_live))
-        heads = {size: tombstone_head(size) for size in {len(key) for key in keys}}
+        prefixes = {size: encode_tombstone_prefix(size) for size in {len(key) for key in keys}}
         self.keys = keys
         self.entries = entries
-        self.newest = max(entries) if entries else b""
-        self.records = [heads[len(key)] + key for key in keys]
-        self.revisions = [revision(entry) for entry in entries]
-        self.suffixes = [deleted_suffix(entry) for entry in entries]
-        self.leased = [keys[at] for at in range(len(keys)) if is_leased(entries[at])]
-        self.long = [key for key in keys if len(key) >= KEY_LIMIT or not key]
+        self.newest_entry = max(entries) if entries else b""
+        self.records = [prefixes[len(key)] + key for key in keys]
+        self.revisions = [entry_revision(entry) for entry in entries]
+        self.suffixes = [encode_tombstone_suffix(entry) for entry in entries]
+        self.leased_keys = [keys[i] for i in range(len(keys)) if has_lease(entries[i])]
+        self.long_keys = [key for key in keys if len(key) >= LMDB_MAX_KEY_BYTES or not key]
 
 
-class DeletePlan:
-    """The ``batches`` of a range, in key order. Together with ``unread``, they always cover the
+class RangeDeletePlan:
+    """The ``batches`` of a range, in key order. Together with ``unread_ranges``, they always cover the
     whole range exactly once."""
 
     def __init__(self, start: bytes, end: bytes | None) -> None:
-        self.unread: list[Bounds] = [(start, end)]
+        self.unread_ranges: list[KeyRange] = [(start, end)]
         self.batches: list[DeleteBatch] = []
         self._starts: list[bytes] = []
         self._ends: list[bytes | None] = []
 
-    def add(self, batch: DeleteBatch, rest: bytes | None) -> None:
-        """Add the keys of ``unread[-1]`` that are below ``rest``, or with None, all of them."""
-        start, end = self.unread.pop()
-        if rest is not None and rest != end:
-            self.unread.append((rest, end))
-            end = rest
-        at = bisect_right(self._starts, start)
-        self._starts.insert(at, start)
-        self._ends.insert(at, end)
-        self.batches.insert(at, batch)
+    def add_batch(self, batch: DeleteBatch, next_key: bytes | None) -> None:
+        """Add the keys of ``unread_ranges[-1]`` that are below ``next_key``, or with None, all of them."""
+        start, end = self.unread_ranges.pop()
+        if next_key is not None and next_key != end:
+            self.unread_ranges.append((next_key, end))
+            end = next_key
+        i = bisect_right(self._starts, start)
+        self._starts.insert(i, start)
+        self._ends.insert(i, end)
+        self.batches.insert(i, batch)
 
-    def invalidate(self, first: bytes, last: bytes) -> None:
+    def invalidate_range(self, first: bytes, last: bytes) -> None:
         """Drop the batches that cover any key from ``first`` to ``last``, inclusive."""
-        for at in range(bisect_right(self._starts, last) - 1, -1, -1):
-            end = self._ends[at]
+        for i in range(bisect_right(self._starts, last) - 1, -1, -1):
+            end = self._ends[i]
             if end is not None and end <= first:
                 break
             # Read last, because a key that was just written is likely to be written again.
-            self.unread.insert(0, (self._starts.pop(at), self._ends.pop(at)))
-            del self.batches[at]
+            self.unread_ranges.insert(0, (self._starts.pop(i), self._ends.pop(i)))
+            del self.batches[i]

@@ -20,15 +20,15 @@ from typing import NamedTuple
 
 import google_crc32c
 
-from kvorum.common.types import Item
+from kvorum.common.types import KeyValuePair
 from kvorum.member.backend import (
     Bucket,
-    RevisionReader,
+    SortedRevisionReader,
     SortedRevisions,
 )
-from kvorum.member.backend.hash import CHUNK, extend, with_pauses
+from kvorum.member.backend.hash import HASH_CHUNK_PAIRS, extend_crc, iter_throttled
 from kvorum.member.backend.view import DatabaseView
-from kvorum.member.mvcc.revision import before, is_tombstone, main_of
+from kvorum.member.mvcc.revision import is_tombstone, main_revision, rev_lower_bound
 
 
 class KeyValueHash(NamedTuple):
@@ -46,45 +46,55 @@ class KeyValueHash(NamedTuple):
 class HashSpec(NamedTuple):
     """What a hash at revision ``rev`` must cover.
 
-    Of the revisions up to ``compact_rev``, those in ``gone`` do not count, because a compaction at
-    ``rev`` would delete them. This includes such tombstones. If ``gone`` is None, all revisions
+    Of the revisions up to ``compact_rev``, those in ``superseded`` do not count, because a compaction at
+    ``rev`` would delete them. This includes such tombstones. If ``superseded`` is None, all revisions
     count.
     """
 
     rev: int
     compact_rev: int
-    gone: SortedRevisions | None = None
+    superseded: SortedRevisions | None = None
 
 
-Pauses = Callable[[Iterable[list[Item]]], Iterable[list[Item]]]
+ChunkThrottle = Callable[[Iterable[list[KeyValuePair]]], Iterable[list[KeyValuePair]]]
 
 
-def hash_records(view: DatabaseView, spec: HashSpec, pauses: Pauses = with_pauses) -> KeyValueHash:
+def hash_records(
+    view: DatabaseView, spec: HashSpec, throttle: ChunkThrottle = iter_throttled
+) -> KeyValueHash:
     """Compute the hash that ``spec`` describes. Call this in a thread.
 
-    The view must contain everything up to ``spec.rev``. ``pauses`` lets other threads run between
+    The view must contain everything up to ``spec.rev``. ``throttle`` lets other threads run between
     chunks.
     """
     assert spec.compact_rev <= spec.rev, (spec.compact_rev, spec.rev)
     # As in etcd, the hash starts with the name of the bucket.
     crc = int(google_crc32c.value(Bucket.KEY.encode()))
     # Compactions delete records only below this revision, and may not have deleted all of them yet.
-    border = before(spec.compact_rev + 1)
-    gone = None if spec.gone is None else RevisionReader(spec.gone)
-    for chunk in pauses(view.chunks(Bucket.KEY, CHUNK, b"", border)):
-        crc = extend(crc, _counted(chunk, gone, spec.compact_rev))
-    for chunk in pauses(view.chunks(Bucket.KEY, CHUNK, border, before(spec.rev + 1))):
-        crc = extend(crc, chunk)
+    compact_bound = rev_lower_bound(spec.compact_rev + 1)
+    superseded = None if spec.superseded is None else SortedRevisionReader(spec.superseded)
+    for chunk in throttle(view.chunks(Bucket.KEY, HASH_CHUNK_PAIRS, b"", compact_bound)):
+        crc = extend_crc(crc, _select_records_to_hash(chunk, superseded, spec.compact_rev))
+    for chunk in throttle(
+        view.chunks(Bucket.KEY, HASH_CHUNK_PAIRS, compact_bound, rev_lower_bound(spec.rev + 1))
+    ):
+        crc = extend_crc(crc, chunk)
     return KeyValueHash(crc, spec.compact_rev, spec.rev)
 
 
-def _counted(chunk: list[Item], gone: RevisionReader | None, compacted: int) -> list[Item]:
+def _select_records_to_hash(
+    chunk: list[KeyValuePair], superseded: SortedRevisionReader | None, compact_rev: int
+) -> list[KeyValuePair]:
     """Return the records up to the compaction revision that count for a hash.
 
     All of these records must be passed to this function, in order.
     """
-    if gone is not None:
-        deleted = set(gone.take_below(chunk[-1][0] + b"\0"))
+    if superseded is not None:
+        deleted = set(superseded.take_below(chunk[-1][0] + b"\0"))
         chunk = [item for item in chunk if item[0] not in deleted]
     # Whether etcd deletes tombstones at the compaction revision depends on its version.
-    return [item for item in chunk if not (is_tombstone(item[0]) and main_of(item[0]) == compacted)]
+    return [
+        item
+        for item in chunk
+        if not (is_tombstone(item[0]) and main_revision(item[0]) == compact_rev)
+    ]

@@ -25,335 +25,369 @@ import google_crc32c
 
 from kvorum.common.log import get_logger
 from kvorum.common.types import RevKey
-from kvorum.member.backend import Bucket, DamagedFile, SortedRevisions, ViewLostError
-from kvorum.member.backend.bucket import INDEX_OWNER
-from kvorum.member.backend.derived import new_id
-from kvorum.member.backend.hash import with_pauses
-from kvorum.member.backend.view import take_bounded
-from kvorum.member.mvcc.index import LayeredIndex, Mismatch
-from kvorum.member.mvcc.layer import Layer
-from kvorum.member.mvcc.ownership import NOBODY, Ownership, decode
-from kvorum.member.mvcc.revision import main_of
+from kvorum.member.backend import Bucket, CorruptIndexFileError, SortedRevisions, ViewClosedError
+from kvorum.member.backend.bucket import INDEX_OWNER_KEY
+from kvorum.member.backend.derived import generate_random_id
+from kvorum.member.backend.hash import iter_throttled
+from kvorum.member.backend.view import take_size_limited_chunk
+from kvorum.member.mvcc.index import IndexMismatchError, LayeredIndex
+from kvorum.member.mvcc.layer import Memtable
+from kvorum.member.mvcc.ownership import NO_DATABASE_ID, DatabaseIdentity, decode_database_identity
+from kvorum.member.mvcc.revision import main_revision
 from kvorum.member.mvcc.stored import (
-    FORGETFUL,
-    TABLES,
-    Reached,
-    StoredIndex,
-    forget,
-    own,
-    parts_written,
-    save,
-    superseded,
+    INDEX_TABLES,
+    PRUNED_TABLES,
+    DiskIndex,
+    IndexCheckpoint,
+    count_flushed_parts,
+    plan_flush_steps,
+    prune_compacted_rows,
+    scan_superseded_revisions,
+    write_database_id,
 )
 from kvorum.member.mvcc.tree import TreeSet
-from kvorum.member.mvcc.writer import IndexWriter, compact
+from kvorum.member.mvcc.writer import SubprocessIndexWriter, run_compaction_step
 
 if TYPE_CHECKING:
     from kvorum.member.mvcc.store import Store
 
-WRITE_AT: Final = 30_000
+FLUSH_THRESHOLD_CHANGES: Final = 30_000
 """The number of changes in memory at which the index is written. A restart must read as many
 records, which takes about 0.1 s."""
-MAX_WAITING: Final = 4 * WRITE_AT
+MAX_UNFLUSHED_CHANGES: Final = 4 * FLUSH_THRESHOLD_CHANGES
 """The maximum number of changes that can wait for a running write. Beyond that, no more are
 accepted. Writing them takes about two seconds, and no client should wait much longer than that."""
-MADE_AT_ONCE: Final = 10 * WRITE_AT
+REBUILD_FLUSH_CHANGES: Final = 10 * FLUSH_THRESHOLD_CHANGES
 """The number of changes to write at a time while the whole index is being rebuilt. Each write of
 keys in random order rewrites most of the file's pages."""
-MANY: Final = 10_000
+SUBPROCESS_MIN_CHANGES: Final = 10_000
 """For fewer changes than this, starting another process takes longer than writing them."""
-LARGE: Final = 16 << 20
+SUBPROCESS_MIN_FILE_BYTES: Final = 16 << 20
 """If the file has at least this size in bytes, another process handles the steps of a
 compaction."""
-_CHUNK: Final = 1000
-_FREED: Final = 4000
+_RECORDS_PER_CHUNK: Final = 1000
+_ITEMS_FREED_PER_STEP: Final = 4000
 """How many keys and revisions are freed at a time."""
 
 T = TypeVar("T")
 lg = get_logger(__name__)
 
 
-class Indexer:
+class IndexFileManager:
     """Manages the file that contains most of a store's index."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._backend = store.backend
-        self._file = store.backend.derived
-        self._file.is_late = lambda: store.index.changes >= WRITE_AT
-        self._writer: IndexWriter | None = None
-        self._owner = NOBODY
+        self._file = store.backend.index_file
+        self._file.is_backlogged = lambda: store.index.unflushed_changes >= FLUSH_THRESHOLD_CHANGES
+        self._writer: SubprocessIndexWriter | None = None
+        self._database_id = NO_DATABASE_ID
         """The ID of the database, which is written to the index with the next write."""
-        self._owned = False  # whether both files have the ID, and the former one is no longer valid
+        self._id_committed = (
+            False  # whether both files have the ID, and the former one is no longer valid
+        )
 
-    def use_process(self) -> None:
+    def enable_subprocess(self) -> None:
         """Use another process for future writes to the file.
 
-        It keeps running until `rest` is called.
+        It keeps running until `stop_subprocess` is called.
         """
-        self._writer = IndexWriter(self._file)
+        self._writer = SubprocessIndexWriter(self._file)
 
-    async def rest(self) -> None:
+    async def stop_subprocess(self) -> None:
         """Stop the other process until there is something to write again."""
         if self._writer is not None:
-            await self._backend.to_the_end(self._rest(self._writer))
+            await self._backend.run_shielded(self._close_writer(self._writer))
 
-    async def _rest(self, writer: IndexWriter) -> None:
+    async def _close_writer(self, writer: SubprocessIndexWriter) -> None:
         async with self._file.lock:
-            await self._file.in_thread(writer.close)
+            await self._file.run_in_thread(writer.close)
 
     # Startup
 
-    def restore(self, finished: int, scheduled: int) -> None:
+    def restore(self, finished_rev: int, scheduled_rev: int) -> None:
         """Open the index of the store, and read the records that it lacks.
 
-        `finished` is the revision of the last compaction that has deleted all its records, and
-        `scheduled` that of the last one that may have deleted some.
+        `finished_rev` is the revision of the last compaction that has deleted all its records, and
+        `scheduled_rev` that of the last one that may have deleted some.
         """
         try:
-            self._restore(finished, scheduled)
-        except (Mismatch, DamagedFile) as error:
+            self._open_and_replay(finished_rev, scheduled_rev)
+        except (IndexMismatchError, CorruptIndexFileError) as error:
             lg.warn("the index does not match the database", error=str(error))
-            self._begin_anew()
-            self._restore(finished, scheduled)
-        self._file.spare.unlink(missing_ok=True)
+            self._discard_index()
+            self._open_and_replay(finished_rev, scheduled_rev)
+        self._file.received_path.unlink(missing_ok=True)
 
-    def _restore(self, finished: int, scheduled: int) -> None:
-        ownership = decode(self._backend.get(Bucket.META, INDEX_OWNER))
-        self._owner = ownership.id
-        self._read(self._opened(finished, ownership), finished, scheduled)
-        self._store.attach_keys()
-        self._change_owner()
+    def _open_and_replay(self, finished_rev: int, scheduled_rev: int) -> None:
+        identity = decode_database_identity(self._backend.get(Bucket.META, INDEX_OWNER_KEY))
+        self._database_id = identity.id
+        self._replay_records_after(
+            self._open_matching_index(finished_rev, identity), finished_rev, scheduled_rev
+        )
+        self._store.attach_keys_to_leases()
+        self._rotate_database_id()
 
-    def _change_owner(self) -> None:
+    def _rotate_database_id(self) -> None:
         """Give the database a new ID.
 
         The index gets it with the next write, which follows a commit. Until then, the database
         still accepts the index with the old ID.
         """
-        stored, self._owner, self._owned = self._store.index.stored, new_id(), False
-        former = NOBODY if stored is None else stored.owner()
-        ownership = Ownership(self._owner, former, self._file.writes())
-        self._backend.put(Bucket.META, INDEX_OWNER, ownership.encode())
+        disk, self._database_id, self._id_committed = (
+            self._store.index.disk,
+            generate_random_id(),
+            False,
+        )
+        previous_id = NO_DATABASE_ID if disk is None else disk.read_database_id()
+        identity = DatabaseIdentity(self._database_id, previous_id, self._file.count_commits())
+        self._backend.put(Bucket.META, INDEX_OWNER_KEY, identity.encode())
 
-    async def own(self) -> None:
+    async def commit_database_id(self) -> None:
         """Make the database accept the index only with the new ID, and no longer with the former
         one.
 
         Raises BackendError if this cannot be written, and ViewLostError if the store's content is
         replaced in the meantime.
         """
-        index, owner = self._store.index, self._owner
-        if index.stored is None or self._owned:
+        index, database_id = self._store.index, self._database_id
+        if index.disk is None or self._id_committed:
             return
         # If the member is killed after this commit, the database still accepts the index in its
         # current state.
         await self._backend.commit()
-        write = partial(self._file.write, partial(own, owner=owner))
-        await self._backend.to_the_end(self._step(index, write))
-        self._backend.put(Bucket.META, INDEX_OWNER, Ownership(owner, owner).encode())
-        self._owned = True
+        write = partial(self._file.write, partial(write_database_id, database_id=database_id))
+        await self._backend.run_shielded(self._run_in_file_thread(index, write))
+        self._backend.put(
+            Bucket.META, INDEX_OWNER_KEY, DatabaseIdentity(database_id, database_id).encode()
+        )
+        self._id_committed = True
 
-    def _opened(self, finished: int, ownership: Ownership) -> bytes:
+    def _open_matching_index(self, finished_rev: int, identity: DatabaseIdentity) -> bytes:
         """Open the index if it belongs to the database.
 
         Return the last revision that it contains.
         """
         store = self._store
         # If one index does not match, there may be another one, received from a leader.
-        while self._file.open(TABLES):
-            stored = StoredIndex(self._file.view())
-            reached = stored.reached()
+        while self._file.open(INDEX_TABLES):
+            disk = DiskIndex(self._file.refresh_view())
+            checkpoints = disk.read_checkpoints()
             if (
-                reached
-                and ownership.covers(reached[0].owner, self._file.writes())
-                and all(self._is_ours(each, finished) for each in reached)
+                checkpoints
+                and identity.matches_index(checkpoints[0].database_id, self._file.count_commits())
+                and all(
+                    self._matches_database(checkpoint, finished_rev) for checkpoint in checkpoints
+                )
             ):
-                store.index = LayeredIndex(stored, doubtful=reached[-1].last)
-                store.largest = reached[0].largest
-                return reached[0].last
+                store.index = LayeredIndex(disk, partial_flush_rev=checkpoints[-1].last_rev)
+                store.max_record_size = checkpoints[0].max_record_size
+                return checkpoints[0].last_rev
             lg.warn("the index does not belong to the database", path=str(self._file.path))
-            self._begin_anew()
+            self._discard_index()
         return b""
 
-    def _is_ours(self, reached: Reached, finished: int) -> bool:
+    def _matches_database(self, checkpoint: IndexCheckpoint, finished_rev: int) -> bool:
         """Whether the index was built from these records.
 
         If there was a compaction after the last revision in the index, records that it needs are
         missing.
         """
-        record = self._backend.get_revision(reached.last)
-        return record is not None and _crc(record) == reached.crc and finished <= reached.main
+        record = self._backend.get_revision(checkpoint.last_rev)
+        return (
+            record is not None
+            and _crc32c(record) == checkpoint.crc
+            and finished_rev <= checkpoint.main
+        )
 
-    def _begin_anew(self) -> None:
+    def _discard_index(self) -> None:
         self._file.remove()
         self._store.index = LayeredIndex()
-        self._store.largest = 0
+        self._store.max_record_size = 0
 
-    def _read(self, last: bytes, finished: int, scheduled: int) -> None:
+    def _replay_records_after(self, last: bytes, finished_rev: int, scheduled_rev: int) -> None:
         """Read the records after the revision `last`. Raises CorruptError if some are missing."""
         store, count = self._store, 0
-        records = store.records_after(last, store.rev, max(finished, scheduled))
-        with _no_collection():
-            while chunk := take_bounded(records, _CHUNK):
+        records = store.iter_records_after(last, store.rev, max(finished_rev, scheduled_rev))
+        with _gc_disabled():
+            while chunk := take_size_limited_chunk(records, _RECORDS_PER_CHUNK):
                 count += len(chunk)
-                store.largest = max(store.largest, store.index.replay(chunk, doubted=bool(last)))
-                if store.index.changes >= MADE_AT_ONCE:
+                store.max_record_size = max(
+                    store.max_record_size, store.index.replay_records(chunk, verify=bool(last))
+                )
+                if store.index.unflushed_changes >= REBUILD_FLUSH_CHANGES:
                     rev, record = chunk[-1]
                     # This also covers everything that compactions have deleted until now.
-                    main = max(main_of(rev), finished)
-                    reached = Reached(RevKey(rev), _crc(record), main, store.largest, self._owner)
-                    self._write_now(reached)
-                    self._tell(main_of(rev))
+                    main = max(main_revision(rev), finished_rev)
+                    checkpoint = IndexCheckpoint(
+                        RevKey(rev), _crc32c(record), main, store.max_record_size, self._database_id
+                    )
+                    self._flush_blocking(checkpoint)
+                    self._log_rebuild_progress(main_revision(rev))
         # An index without these records would hide that their keys are lost.
         if not last and count < self._backend.count_revisions():
-            raise self._backend.broken("some of its records are missing")
+            raise self._backend.report_corruption("some of its records are missing")
 
-    def _tell(self, main: int) -> None:
-        newest = main_of(self._backend.last_revision() or b"")
+    def _log_rebuild_progress(self, main: int) -> None:
+        newest = main_revision(self._backend.get_last_revision() or b"")
         lg.info("building the index", revision=main, newest_revision=newest)
 
     # Writing
 
-    def write_now(self) -> None:
+    def flush_blocking(self) -> None:
         """Write the current content of the index in this thread.
 
         All records must have been committed.
         """
-        if self._store.index.changes:
-            self._write_now(self._reached())
+        if self._store.index.unflushed_changes:
+            self._flush_blocking(self._current_checkpoint())
 
-    def _write_now(self, reached: Reached) -> None:
+    def _flush_blocking(self, checkpoint: IndexCheckpoint) -> None:
         index = self._store.index
-        layer = index.freeze()
-        self._save(layer, reached, paced=False)
-        index.landed(StoredIndex(self._file.view()))
+        memtable = index.freeze_memtable()
+        self._write_memtable(memtable, checkpoint, paced=False)
+        index.finish_flush(DiskIndex(self._file.refresh_view()))
 
-    async def write(self) -> None:
+    async def flush(self) -> None:
         """Write the current content of the index, and wait until it is on disk.
 
         Raises BackendError.
         """
-        await self._backend.to_the_end(self._write())
+        await self._backend.run_shielded(self._flush())
 
-    async def _write(self) -> None:
+    async def _flush(self) -> None:
         async with self._file.lock:
             index = self._store.index
-            if not index.changes:
+            if not index.unflushed_changes:
                 return
-            reached = self._reached()
-            layer = index.freeze()
+            checkpoint = self._current_checkpoint()
+            memtable = index.freeze_memtable()
             await self._backend.commit()
-            await self._file.in_thread(partial(self._save, layer, reached, paced=True))
+            await self._file.run_in_thread(
+                partial(self._write_memtable, memtable, checkpoint, paced=True)
+            )
             assert index is self._store.index, "the index was replaced while it was written"
-            index.landed(StoredIndex(self._file.view()))
-            await self._let_go(layer)
+            index.finish_flush(DiskIndex(self._file.refresh_view()))
+            await self._free_memtable(memtable)
 
-    def _reached(self) -> Reached:
+    def _current_checkpoint(self) -> IndexCheckpoint:
         """Return what the index currently covers."""
         store = self._store
-        assert not store.writing, "a transaction is open"
-        last = RevKey(self._backend.last_revision() or b"")
+        assert not store.in_write_txn, "a transaction is open"
+        last = RevKey(self._backend.get_last_revision() or b"")
         record = self._backend.get_revision(last) or b""
-        return Reached(last, _crc(record), store.rev, store.largest, self._owner)
+        return IndexCheckpoint(
+            last, _crc32c(record), store.rev, store.max_record_size, self._database_id
+        )
 
-    def _save(self, layer: Layer, reached: Reached, *, paced: bool) -> None:
+    def _write_memtable(
+        self, memtable: Memtable, checkpoint: IndexCheckpoint, *, paced: bool
+    ) -> None:
         """Write a layer to the file, creating the file if necessary."""
-        if self._store.index.stored is None:
-            self._file.create(TABLES)
-        done = 0
-        if paced and self._writer is not None and len(layer) >= MANY:
+        if self._store.index.disk is None:
+            self._file.create(INDEX_TABLES)
+        parts_done = 0
+        if paced and self._writer is not None and len(memtable) >= SUBPROCESS_MIN_CHANGES:
             try:
-                for _ in range(self._writer.begin(layer, reached)):
+                for _ in range(self._writer.send_memtable(memtable, checkpoint)):
                     self._file.check_open()
-                    self._writer.ask("write")
+                    self._writer.call("write")
                 return
             except OSError as error:
                 self._file.check_open()  # which would have stopped the process
                 lg.warn("the process that writes the index has failed", error=error)
-            done = self._file.read(partial(parts_written, mark=self._writer.mark))
-        for saving in save(layer, reached, self._file.pace(paced))[done:]:
-            self._file.write(saving, paced=paced)
+            parts_done = self._file.read(
+                partial(count_flushed_parts, flush_id=self._writer.write_id)
+            )
+        for step in plan_flush_steps(memtable, checkpoint, self._file.get_throttle(paced))[
+            parts_done:
+        ]:
+            self._file.write(step, throttled=paced)
 
-    async def _let_go(self, layer: Layer) -> None:
+    async def _free_memtable(self, memtable: Memtable) -> None:
         """Free the memory of a layer in steps, because freeing it all at once would block
         everything else."""
         # The sets cannot be emptied in steps. But freeing them is fast while other objects still
         # refer to their keys.
-        layer.names = layer.dead = TreeSet()
-        for changes in (layer.older, layer.newest):
+        memtable.added = memtable.deleted = TreeSet()
+        for changes in (memtable.older, memtable.newest):
             # A list can free many items at a time, but a dictionary only one or all of them.
-            held = [*changes, *changes.values()]
+            references = [*changes, *changes.values()]
             changes.clear()
-            while held:
-                del held[-_FREED:]
-                await self._backend.pause(0)
+            while references:
+                del references[-_ITEMS_FREED_PER_STEP:]
+                await self._backend.sleep(0)
 
     # Compactions and hashes
 
-    async def superseded(self, main: int, border: int) -> SortedRevisions:
-        """Write the index, and find the revisions up to `border` that a compaction at `main` need
+    async def find_superseded(self, main: int, max_rev: int) -> SortedRevisions:
+        """Write the index, and find the revisions up to `max_rev` that a compaction at `main` need
         not keep.
 
-        See `stored.superseded`. Raises ViewLostError if the store's content is replaced in the
+        See `stored.scan_superseded_revisions`. Raises ViewLostError if the store's content is replaced in the
         meantime.
         """
-        await self.write()
-        await self.own()
-        index, found = self._store.index, SortedRevisions(self._file.path.parent)
-        start: bytes | None = None if index.stored is None else b""
+        await self.flush()
+        await self.commit_database_id()
+        index, revisions = self._store.index, SortedRevisions(self._file.path.parent)
+        start: bytes | None = None if index.disk is None else b""
         while start is not None:
-            find = partial(self._find_some, found, start, main, border)
-            start = await self._backend.to_the_end(self._step(index, find))
-        await self.rest()
-        await self._backend.in_thread(lambda: found.sort(with_pauses))
-        return found
+            find = partial(self._find_superseded_batch, revisions, start, main, max_rev)
+            start = await self._backend.run_shielded(self._run_in_file_thread(index, find))
+        await self.stop_subprocess()
+        await self._backend.run_in_thread(lambda: revisions.sort(iter_throttled))
+        return revisions
 
-    def _find_some(
-        self, found: SortedRevisions, start: bytes, main: int, border: int
+    def _find_superseded_batch(
+        self, revisions: SortedRevisions, start: bytes, main: int, max_rev: int
     ) -> bytes | None:
-        some, after = self._compact(superseded.__name__, start, main, border)
-        found.add(some)
-        return after  # type: ignore[no-any-return] # as `superseded` does
+        batch, next_start = self._run_compaction_step(
+            scan_superseded_revisions.__name__, start, main, max_rev
+        )
+        revisions.add(batch)
+        return next_start  # type: ignore[no-any-return] # as `find_superseded` does
 
-    def _compact(self, name: str, *arguments: Any) -> Any:
-        """Run one step of a compaction. See `writer.compact`."""
-        if self._writer is not None and self._file.path.stat().st_size >= LARGE:
+    def _run_compaction_step(self, name: str, *arguments: Any) -> Any:
+        """Run one step of a compaction. See `writer.run_compaction_step`."""
+        if self._writer is not None and self._file.path.stat().st_size >= SUBPROCESS_MIN_FILE_BYTES:
             try:
-                return self._writer.ask(name, *arguments)
+                return self._writer.call(name, *arguments)
             except OSError as error:
                 self._file.check_open()
                 lg.warn("the process that compacts the index has failed", error=error)
-                self._file.forget_dead_readers()
-        return compact(self._file, name, *arguments, paced=True)
+                self._file.clear_stale_readers()
+        return run_compaction_step(self._file, name, *arguments, paced=True)
 
-    async def forget(self, main: int) -> None:
+    async def prune_compacted(self, main: int) -> None:
         """Remove from the index what a compaction has deleted. The deletions must be on disk."""
         index = self._store.index
-        for name in FORGETFUL if index.stored is not None else ():
+        for name in PRUNED_TABLES if index.disk is not None else ():
             start: bytes | None = b""
             while start is not None:
-                work = partial(self._compact, forget.__name__, name, start, main)
-                start = await self._backend.to_the_end(self._step(index, work))
-        index.forget(main)
-        await self.rest()
+                function = partial(
+                    self._run_compaction_step, prune_compacted_rows.__name__, name, start, main
+                )
+                start = await self._backend.run_shielded(self._run_in_file_thread(index, function))
+        index.compact_long_keys(main)
+        await self.stop_subprocess()
 
-    async def _step(self, index: LayeredIndex, work: Callable[[], T]) -> T:
-        """Run ``work`` in the file's thread, and use the new state of the file after it."""
+    async def _run_in_file_thread(self, index: LayeredIndex, function: Callable[[], T]) -> T:
+        """Run ``function`` in the file's thread, and use the new state of the file after it."""
         async with self._file.lock:
             if index is not self._store.index:
-                raise ViewLostError(f"{self._file.path} was replaced")
-            result = await self._file.in_thread(work)
-            index.stored = StoredIndex(self._file.view())
+                raise ViewClosedError(f"{self._file.path} was replaced")
+            result = await self._file.run_in_thread(function)
+            index.disk = DiskIndex(self._file.refresh_view())
             return result
 
 
-def _crc(record: bytes) -> int:
+def _crc32c(record: bytes) -> int:
     return int(google_crc32c.value(record))
 
 
 @contextmanager
-def _no_collection() -> Iterator[None]:
+def _gc_disabled() -> Iterator[None]:
     """Disable the garbage collector, which would scan a million new objects again and again."""
     enabled = gc.isenabled()
     gc.disable()

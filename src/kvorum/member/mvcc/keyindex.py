@@ -37,147 +37,163 @@ from kvorum.common.types import RevKey
 from kvorum.member.mvcc.revision import REV_KEY_LEN, TOMBSTONE_MARK
 
 KeyIndex: TypeAlias = bytes
-FindOlder = Callable[[RevKey], KeyIndex | None]
+PreviousEntryLookup = Callable[[RevKey], KeyIndex | None]
 """Returns the row of a revision in the table ``older``. For a delete, it is empty if nothing is
 known about the time before."""
 
-PUT: Final = b"\0"
-LEASED: Final = b"l"
-_LEASED: Final = LEASED[0]
-_DEAD: Final = TOMBSTONE_MARK[0]
-HEAD: Final = 42
+KIND_PUT: Final = b"\0"
+KIND_LEASED: Final = b"l"
+_LEASED_BYTE: Final = KIND_LEASED[0]
+_TOMBSTONE_BYTE: Final = TOMBSTONE_MARK[0]
+HEADER_BYTES: Final = 42
 """The offset of the first milestone."""
-SLOT: Final = REV_KEY_LEN + 1
-STEP: Final = 8
+SKIP_LINK_BYTES: Final = REV_KEY_LEN + 1
+SKIP_FACTOR: Final = 8
 
-_layout: Final = Struct(">17scQQQ")
-_pack: Final = cast(Callable[[bytes, bytes, int, int, int], bytes], _layout.pack)
-_unpack: Final = cast(Callable[[bytes], tuple[Any, ...]], _layout.unpack_from)
-assert _layout.size == HEAD
-_pack_numbers: Final = cast(Callable[[int, int, int], bytes], Struct(">QQQ").pack)
-_DEAD_NUMBERS: Final = [_pack_numbers(0, 0, depth) for depth in range(256)]
-_DEPTH: Final = HEAD - 8
+_header_struct: Final = Struct(">17scQQQ")
+_pack_header: Final = cast(Callable[[bytes, bytes, int, int, int], bytes], _header_struct.pack)
+_unpack_header: Final = cast(Callable[[bytes], tuple[Any, ...]], _header_struct.unpack_from)
+assert _header_struct.size == HEADER_BYTES
+_pack_counters: Final = cast(Callable[[int, int, int], bytes], Struct(">QQQ").pack)
+_TOMBSTONE_COUNTERS: Final = [_pack_counters(0, 0, depth) for depth in range(256)]
+_DEPTH_OFFSET: Final = HEADER_BYTES - 8
 
 
-def founded(rev: RevKey, kind: bytes, created: int, version: int) -> KeyIndex:
+def new_entry(rev: RevKey, kind: bytes, create_rev: int, version: int) -> KeyIndex:
     """Return the entry of a key without any known older revisions.
 
-    `kind` is `PUT`, `LEASED`, or the mark of a tombstone.
+    `kind` is `KIND_PUT`, `KIND_LEASED`, or the mark of a tombstone.
     """
-    return _pack(rev[:REV_KEY_LEN], kind, created, version, 0)
+    return _pack_header(rev[:REV_KEY_LEN], kind, create_rev, version, 0)
 
 
-def after_put(found: KeyIndex, rev: RevKey, main: int, kind: bytes) -> tuple[KeyIndex, int, int]:
+def entry_after_put(
+    previous: KeyIndex, rev: RevKey, main: int, kind: bytes
+) -> tuple[KeyIndex, int, int]:
     """Return the entry of a key after a put at `rev`, and the put's create revision and version.
 
     `main` is the main revision of `rev`.
     """
-    assert found[:REV_KEY_LEN] < rev, f"{rev.hex()} is not after {found[:SLOT].hex()}"
-    if len(found) == REV_KEY_LEN:
-        created = int.from_bytes(found[:8], "big")
-        return _pack(rev, kind, created, 2, 1), created, 2
-    fields = _unpack(found)
-    created = fields[2]
+    assert previous[:REV_KEY_LEN] < rev, (
+        f"{rev.hex()} is not after {previous[:SKIP_LINK_BYTES].hex()}"
+    )
+    if len(previous) == REV_KEY_LEN:
+        create_rev = int.from_bytes(previous[:8], "big")
+        return _pack_header(rev, kind, create_rev, 2, 1), create_rev, 2
+    fields = _unpack_header(previous)
+    create_rev = fields[2]
     version: int = fields[3] + 1
     depth: int = fields[4]
-    if found[REV_KEY_LEN] == _DEAD:
-        created, version = main, 1
-    entry = _pack(rev, kind, created, version, depth + 1)
-    if len(found) > HEAD or depth % STEP == 0:
-        entry += _milestones(found, depth)
-    return entry, created, version
+    if previous[REV_KEY_LEN] == _TOMBSTONE_BYTE:
+        create_rev, version = main, 1
+    entry = _pack_header(rev, kind, create_rev, version, depth + 1)
+    if len(previous) > HEADER_BYTES or depth % SKIP_FACTOR == 0:
+        entry += _build_skip_links(previous, depth)
+    return entry, create_rev, version
 
 
-def after_delete(found: KeyIndex, tombstone: RevKey) -> KeyIndex:
+def entry_after_delete(previous: KeyIndex, tombstone: RevKey) -> KeyIndex:
     """Return the entry of a key after a delete at `tombstone`."""
-    assert found < tombstone, f"{tombstone.hex()} is not after {found[:SLOT].hex()}"
+    assert previous < tombstone, (
+        f"{tombstone.hex()} is not after {previous[:SKIP_LINK_BYTES].hex()}"
+    )
     # A tombstone has the same bytes as the start of an entry: the revision, and the mark as the
     # kind.
-    return tombstone + deleted_suffix(found)
+    return tombstone + encode_tombstone_suffix(previous)
 
 
-def deleted_suffix(found: KeyIndex) -> bytes:
+def encode_tombstone_suffix(previous: KeyIndex) -> bytes:
     """Return what follows the tombstone in the entry of a key after a delete."""
-    if len(found) == REV_KEY_LEN:
-        return _DEAD_NUMBERS[1]
-    # Compiled, this is several times as fast as `_unpack`, and one request can delete 100,000 keys.
+    if len(previous) == REV_KEY_LEN:
+        return _TOMBSTONE_COUNTERS[1]
+    # Compiled, this is several times as fast as `_unpack_header`, and one request can delete 100,000 keys.
     depth = 0
-    for at in range(_DEPTH, HEAD):
-        depth = depth * 256 + found[at]
-    is_known = depth + 1 < len(_DEAD_NUMBERS)
-    suffix = _DEAD_NUMBERS[depth + 1] if is_known else _pack_numbers(0, 0, depth + 1)
-    if len(found) > HEAD or depth % STEP == 0:
-        suffix += _milestones(found, depth)
+    for offset in range(_DEPTH_OFFSET, HEADER_BYTES):
+        depth = depth * 256 + previous[offset]
+    is_cached = depth + 1 < len(_TOMBSTONE_COUNTERS)
+    suffix = _TOMBSTONE_COUNTERS[depth + 1] if is_cached else _pack_counters(0, 0, depth + 1)
+    if len(previous) > HEADER_BYTES or depth % SKIP_FACTOR == 0:
+        suffix += _build_skip_links(previous, depth)
     return suffix
 
 
-def _milestones(found: KeyIndex, depth: int) -> bytes:
-    """Return the milestones of the revision after `found`, which is at `depth`."""
-    if not depth or depth % STEP:
-        return found[HEAD:]
+def _build_skip_links(entry: KeyIndex, depth: int) -> bytes:
+    """Return the milestones of the revision after `entry`, which is at `depth`."""
+    if not depth or depth % SKIP_FACTOR:
+        return entry[HEADER_BYTES:]
     levels = 0
-    while depth % STEP == 0:
-        depth //= STEP
+    while depth % SKIP_FACTOR == 0:
+        depth //= SKIP_FACTOR
         levels += 1
-    own = found[:REV_KEY_LEN] + (TOMBSTONE_MARK if found[REV_KEY_LEN] == _DEAD else PUT)
-    return own * levels + found[HEAD + SLOT * levels :]
+    link = entry[:REV_KEY_LEN] + (
+        TOMBSTONE_MARK if entry[REV_KEY_LEN] == _TOMBSTONE_BYTE else KIND_PUT
+    )
+    return link * levels + entry[HEADER_BYTES + SKIP_LINK_BYTES * levels :]
 
 
-def renumbered(found: KeyIndex, created: int, version: int) -> KeyIndex:
+def with_create_rev_and_version(entry: KeyIndex, create_rev: int, version: int) -> KeyIndex:
     """Return the entry with a different create revision and version."""
-    if len(found) == REV_KEY_LEN:
-        return founded(cast(RevKey, found), PUT, created, version)
-    depth: int = _unpack(found)[4]
-    numbers = _pack(found[:REV_KEY_LEN], found[REV_KEY_LEN:SLOT], created, version, depth)
-    return numbers + found[HEAD:]
+    if len(entry) == REV_KEY_LEN:
+        return new_entry(cast(RevKey, entry), KIND_PUT, create_rev, version)
+    depth: int = _unpack_header(entry)[4]
+    header = _pack_header(
+        entry[:REV_KEY_LEN], entry[REV_KEY_LEN:SKIP_LINK_BYTES], create_rev, version, depth
+    )
+    return header + entry[HEADER_BYTES:]
 
 
-def is_dead(found: KeyIndex) -> bool:
+def is_deleted_entry(entry: KeyIndex) -> bool:
     """Whether the key is deleted."""
-    return len(found) > REV_KEY_LEN and found[REV_KEY_LEN] == _DEAD
+    return len(entry) > REV_KEY_LEN and entry[REV_KEY_LEN] == _TOMBSTONE_BYTE
 
 
-def is_leased(found: KeyIndex) -> bool:
+def has_lease(entry: KeyIndex) -> bool:
     """Whether the last put attached the key to a lease."""
-    return len(found) > REV_KEY_LEN and found[REV_KEY_LEN] == _LEASED
+    return len(entry) > REV_KEY_LEN and entry[REV_KEY_LEN] == _LEASED_BYTE
 
 
-def revision(found: KeyIndex) -> RevKey:
+def entry_revision(entry: KeyIndex) -> RevKey:
     """Return the revision in an entry as it is stored, including the mark if it is a tombstone."""
-    if len(found) == REV_KEY_LEN:
-        return cast(RevKey, found)
-    return cast(RevKey, found[: SLOT if found[REV_KEY_LEN] == _DEAD else REV_KEY_LEN])
+    if len(entry) == REV_KEY_LEN:
+        return cast(RevKey, entry)
+    return cast(
+        RevKey, entry[: SKIP_LINK_BYTES if entry[REV_KEY_LEN] == _TOMBSTONE_BYTE else REV_KEY_LEN]
+    )
 
 
-def present(entries: list[KeyIndex]) -> list[RevKey]:
+def live_revisions(entries: list[KeyIndex]) -> list[RevKey]:
     """Return the revisions of the keys that are not deleted."""
     # Most keys were put only once, and their entries are already the result. No entry is shorter.
     if len(b"".join(entries)) == len(entries) * REV_KEY_LEN:
         return cast(list[RevKey], entries)
     return [
-        cast(RevKey, found[:REV_KEY_LEN])
-        for found in entries
-        if len(found) == REV_KEY_LEN or found[REV_KEY_LEN] != _DEAD
+        cast(RevKey, entry[:REV_KEY_LEN])
+        for entry in entries
+        if len(entry) == REV_KEY_LEN or entry[REV_KEY_LEN] != _TOMBSTONE_BYTE
     ]
 
 
-def as_of(found: KeyIndex, bound: bytes, older: FindOlder) -> RevKey | None:
+def revision_as_of(
+    entry: KeyIndex, bound: bytes, find_previous: PreviousEntryLookup
+) -> RevKey | None:
     """Return the revision that a key had once all revisions below `bound` were made.
 
-    `found` is the current entry of the key. Returns None if the key did not exist then.
+    `entry` is the current entry of the key. Returns None if the key did not exist then.
     """
-    while found >= bound:
-        if len(found) == REV_KEY_LEN:
+    while entry >= bound:
+        if len(entry) == REV_KEY_LEN:
             return None
         # The milestones are sorted, and the last one is the oldest. Continue from the oldest
         # revision that is still too new.
-        at = len(found) - SLOT
-        while at >= HEAD and found[at : at + SLOT] < bound:
-            at -= SLOT
-        step = found[at : at + SLOT] if at >= HEAD else found
-        before_it = older(revision(step))
-        if not before_it:
+        offset = len(entry) - SKIP_LINK_BYTES
+        while offset >= HEADER_BYTES and entry[offset : offset + SKIP_LINK_BYTES] < bound:
+            offset -= SKIP_LINK_BYTES
+        link = entry[offset : offset + SKIP_LINK_BYTES] if offset >= HEADER_BYTES else entry
+        previous = find_previous(entry_revision(link))
+        if not previous:
             return None
-        assert before_it < found, f"{before_it[:SLOT].hex()} is not before {found[:SLOT].hex()}"
-        found = before_it
-    return None if is_dead(found) else revision(found)
+        assert previous < entry, (
+            f"{previous[:SKIP_LINK_BYTES].hex()} is not before {entry[:SKIP_LINK_BYTES].hex()}"
+        )
+        entry = previous
+    return None if is_deleted_entry(entry) else entry_revision(entry)

@@ -10,11 +10,11 @@ from kvorum.member.mvcc.keyindex import KeyIndex
 from kvorum.member.mvcc.tree import TreeSet
 
 
-class Layer:
+class Memtable:
     """The puts and deletes of a certain period.
 
-    The live keys of a range are those below the layer, plus those in ``names``, minus those in
-    ``dead``. This allows counting them without reading any.
+    The live keys of a range are those below the layer, plus those in ``added``, minus those in
+    ``deleted``. This allows counting them without reading any.
     """
 
     def __init__(self) -> None:
@@ -23,19 +23,19 @@ class Layer:
         self.older: dict[RevKey, KeyIndex] = {}
         """For each revision except a key's first, the previous index entry of the key. The
         revisions are in ascending order."""
-        self.names = TreeSet()
+        self.added = TreeSet()
         """The keys that were written here and did not exist below.
 
         They may have been deleted again.
         """
-        self.dead = TreeSet()
+        self.deleted = TreeSet()
         """The keys whose last change was a delete."""
-        self.reborn: set[bytes] = set()
+        self.recreated: set[bytes] = set()
         """The keys that are deleted below, and were written again here."""
         self.leased: dict[bytes, int] = {}
         """The new leases of keys whose lease has changed. 0 means that the key has no lease any
         more."""
-        self.long: set[bytes] = set()
+        self.long_keys: set[bytes] = set()
         """The keys that are too long for the file."""
         self.largest_delete = 0
         """The most keys that one operation has deleted."""

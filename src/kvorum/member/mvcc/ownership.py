@@ -23,31 +23,38 @@ from __future__ import annotations
 from struct import Struct
 from typing import Final, NamedTuple
 
-NOBODY: Final = bytes(8)
+NO_DATABASE_ID: Final = bytes(8)
 """The ID of files that have none."""
-_layout: Final = Struct(">8s8sQ")
+_identity_struct: Final = Struct(">8s8sQ")
 
 
-class Ownership(NamedTuple):
+class DatabaseIdentity(NamedTuple):
     """What a database records about its index.
 
-    ``id`` is its own ID. ``former`` is the ID that the index had at the last start, when it had
-    been written ``writes`` times.
+    ``id`` is its own ID. ``previous_id`` is the ID that the index had at the last start, when it had
+    been written ``write_count`` times.
     """
 
-    id: bytes = NOBODY
-    former: bytes = NOBODY
-    writes: int = 0
+    id: bytes = NO_DATABASE_ID
+    previous_id: bytes = NO_DATABASE_ID
+    write_count: int = 0
 
-    def covers(self, owner: bytes, writes: int) -> bool:
+    def matches_index(self, index_id: bytes, write_count: int) -> bool:
         """Whether an index belongs to the database, given its ID and how many times it was
         written."""
-        return owner == self.id or (owner, writes) == (self.former, self.writes)
+        return index_id == self.id or (index_id, write_count) == (
+            self.previous_id,
+            self.write_count,
+        )
 
     def encode(self) -> bytes:
-        return _layout.pack(*self)
+        return _identity_struct.pack(*self)
 
 
-def decode(record: bytes | None) -> Ownership:
+def decode_database_identity(record: bytes | None) -> DatabaseIdentity:
     """Decode the record in a database. Later releases may add fields to it."""
-    return Ownership() if record is None else Ownership(*_layout.unpack_from(record))
+    return (
+        DatabaseIdentity()
+        if record is None
+        else DatabaseIdentity(*_identity_struct.unpack_from(record))
+    )

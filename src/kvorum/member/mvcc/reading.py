@@ -10,20 +10,26 @@ from typing import Final
 
 from kvorum.common import errors
 from kvorum.common.pb import mvccpb
-from kvorum.common.types import Item, Revision, RevKey
+from kvorum.common.types import KeyValuePair, Revision, RevKey
 from kvorum.member.backend import Bucket
 from kvorum.member.backend.reading import BackendReader
 from kvorum.member.mvcc.index import LayeredIndex
-from kvorum.member.mvcc.kv import clipped, key_of
-from kvorum.member.mvcc.revision import FINISHED, SCHEDULED, before, follows, main_of
+from kvorum.member.mvcc.kv import decode_key, truncate_record
+from kvorum.member.mvcc.revision import (
+    FINISHED_COMPACT_KEY,
+    SCHEDULED_COMPACT_KEY,
+    is_valid_next_revision,
+    main_revision,
+    rev_lower_bound,
+)
 
-Change = tuple[RevKey, bytes, bytes, RevKey | None]
+KeyChange = tuple[RevKey, bytes, bytes, RevKey | None]
 """A change of one key: (revision, key, record, previous live revision or None).
 
 The record of a delete contains only the key.
 """
 
-LARGE: Final = 4 * 1024 * 1024
+MAX_READ_BYTES: Final = 4 * 1024 * 1024
 """How many bytes of records can be read at once, which takes about 2 ms."""
 NO_COMPACTION: Final = Revision(-1)
 """The ``compact_rev`` of a store that was never compacted."""
@@ -41,15 +47,15 @@ class RangeResult:
         self.count = count
 
 
-class LargeRead(Exception):
+class ReadTooLargeError(Exception):
     """Raised when a range is too large to read at once."""
 
 
-class Moment:
+class StoreSnapshot:
     """A snapshot of the store that contains all revisions below ``bound``.
 
     It lets a long read proceed in steps while writes continue. ``rev`` is the newest revision at
-    that time. The caller must keep a mark in ``Store.reads`` until the read is finished, so that
+    that time. The caller must keep a mark in ``Store.active_reads`` until the read is finished, so that
     later compactions wait for it.
     """
 
@@ -58,12 +64,12 @@ class Moment:
         self.bound = bound
         self._store = store
 
-    def slices(self, key: bytes, end: bytes, size: int) -> Iterator[list[RevKey]]:
+    def iter_revision_batches(self, key: bytes, end: bytes, size: int) -> Iterator[list[RevKey]]:
         """Iterate over the revisions of a range, in key order.
 
         Each slice is based on `size` index entries.
         """
-        return self._store.index.slices(key, end, self.bound, size)
+        return self._store.index.iter_revision_batches(key, end, self.bound, size)
 
 
 class StoreReader:
@@ -71,7 +77,7 @@ class StoreReader:
 
     ``rev`` is the newest revision, which is 1 in an empty store. ``compact_rev`` is the revision of
     the last compaction, and the oldest one that can be read. Invariant: ``compact_rev <= rev``.
-    ``largest`` is the size of the largest record that was ever written or read from the log, in
+    ``max_record_size`` is the size of the largest record that was ever written or read from the log, in
     bytes.
     """
 
@@ -80,58 +86,66 @@ class StoreReader:
         self.index = LayeredIndex()
         self.rev = Revision(1)
         self.compact_rev = NO_COMPACTION
-        self.largest = 0
+        self.max_record_size = 0
 
-    def read_marks(self) -> tuple[int, int]:
+    def load_compaction_markers(self) -> tuple[int, int]:
         """Set ``rev`` and ``compact_rev`` from the backend. Return the revisions of the last
         compaction that has finished, and of the last one that was scheduled, or -1."""
-        finished, scheduled = self._mark(FINISHED), self._mark(SCHEDULED)
+        finished, scheduled = (
+            self._read_compaction_marker(FINISHED_COMPACT_KEY),
+            self._read_compaction_marker(SCHEDULED_COMPACT_KEY),
+        )
         # The newest revision may be known only from a mark. The last record may have been a
         # tombstone at the compaction revision, which older versions of etcd delete. As in etcd, an
         # empty store is at revision 1.
-        last = main_of(self.reader.last_revision() or b"")
+        last = main_revision(self.reader.get_last_revision() or b"")
         self.rev = Revision(max(1, last, finished, scheduled))
         self.compact_rev = Revision(finished)
         assert self.compact_rev <= self.rev, (self.compact_rev, self.rev)
         return finished, scheduled
 
-    def _mark(self, name: bytes) -> int:
+    def _read_compaction_marker(self, name: bytes) -> int:
         """Return the revision in a compaction mark, or -1 if there is no such mark."""
         value = self.reader.get(Bucket.META, name)
-        return -1 if value is None else main_of(value)
+        return -1 if value is None else main_revision(value)
 
-    def record(self, rev: RevKey) -> bytes:
+    def read_record(self, rev: RevKey) -> bytes:
         """Return the record of a revision that is in the index."""
-        return self.reader.need_revision(rev)
+        return self.reader.require_revision(rev)
 
-    def pairs(self, revs: Sequence[RevKey], most: int) -> list[mvccpb.KeyValue]:
-        """Return the key-value pairs of these puts, with at least the first `most` bytes of each
+    def read_truncated_kvs(
+        self, revs: Sequence[RevKey], max_value_bytes: int
+    ) -> list[mvccpb.KeyValue]:
+        """Return the key-value pairs of these puts, with at least the first `max_value_bytes` bytes of each
         value.
 
         Long keys, and the rest of long values, are omitted, so the time does not depend on their
         size.
         """
-        found = [clipped(record, most) for record in self.reader.load_revisions(revs)]
-        return list(map(mvccpb.KeyValue.FromString, found))
+        records = [
+            truncate_record(record, max_value_bytes)
+            for record in self.reader.get_revisions_uncached(revs)
+        ]
+        return list(map(mvccpb.KeyValue.FromString, records))
 
-    def moment(self, rev: int = 0) -> Moment:
+    def snapshot(self, rev: int = 0) -> StoreSnapshot:
         """Return the store at a revision (0 or less: now), for a read that continues while others
         write.
 
         Raises errors.FutureRev and errors.Compacted like `range_kvs`.
         """
-        return Moment(self, self.rev, before(self._readable(rev) + 1))
+        return StoreSnapshot(self, self.rev, rev_lower_bound(self._resolve_read_revision(rev) + 1))
 
     def get(self, key: bytes) -> bytes | None:
         """Return the current record of a key, or None if it does not exist."""
-        rev = self.index.live(key)
-        return None if rev is None else self.record(rev)
+        rev = self.index.current_revision(key)
+        return None if rev is None else self.read_record(rev)
 
-    def size_of(self, key: bytes) -> int:
+    def get_record_size(self, key: bytes) -> int:
         """Return the size of a key's current record in bytes, or 0 if the key does not exist or
         its record is damaged."""
-        rev = self.index.live(key)
-        return 0 if rev is None else len(self.reader.intact_revision(rev) or b"")
+        rev = self.index.current_revision(key)
+        return 0 if rev is None else len(self.reader.get_revision_if_intact(rev) or b"")
 
     def range_kvs(self, key: bytes, end: bytes, *, limit: int = 0, rev: int = 0) -> RangeResult:
         """Return the records of a range at a revision (0 or less: now), at most `limit` (0 or less:
@@ -140,75 +154,77 @@ class StoreReader:
         Raises:
             errors.FutureRev: `rev` is higher than the newest revision.
             errors.Compacted: `rev` is lower than the compaction revision.
-            LargeRead: the records have more than `LARGE` bytes.
+            LargeRead: the records have more than `MAX_READ_BYTES` bytes.
         """
         # Most reads request the current value of a single key.
         if not end and rev <= 0:
-            found = self.index.live(key)
-            kvs = [] if found is None else [self.record(found)]
+            rev_key = self.index.current_revision(key)
+            kvs = [] if rev_key is None else [self.read_record(rev_key)]
             return RangeResult(kvs, len(kvs))
-        main = self._readable(rev)
+        main = self._resolve_read_revision(rev)
         if main == self.rev:
             revs = self.index.range(key, end, limit)
-            full = 0 < limit == len(revs)  # otherwise, these are all keys
-            count = self.index.count(key, end) if full else len(revs)
+            hit_limit = 0 < limit == len(revs)  # otherwise, these are all keys
+            count = self.index.count(key, end) if hit_limit else len(revs)
         else:
             revs = self.index.range_at(key, end, main, limit)
-            full = 0 < limit == len(revs)
-            count = self.index.count_at(key, end, main) if full else len(revs)
-        return RangeResult(self.records(revs), count)
+            hit_limit = 0 < limit == len(revs)
+            count = self.index.count_at(key, end, main) if hit_limit else len(revs)
+        return RangeResult(self.read_records(revs), count)
 
     def count(self, key: bytes, end: bytes, rev: int = 0) -> RangeResult:
         """Like `range_kvs`, but return only the count, without reading any records."""
-        main = self._readable(rev)
+        main = self._resolve_read_revision(rev)
         if main == self.rev:
             return RangeResult([], self.index.count(key, end))
         return RangeResult([], self.index.count_at(key, end, main))
 
-    def last(self, key: bytes, end: bytes, limit: int) -> RangeResult:
+    def range_descending(self, key: bytes, end: bytes, limit: int) -> RangeResult:
         """Return the current records of the last `limit` keys in a range, in descending key
         order."""
-        kvs = self.records(self.index.last(key, end, limit))
+        kvs = self.read_records(self.index.range_descending(key, end, limit))
         return RangeResult(kvs, self.index.count(key, end))
 
-    def slices(self, key: bytes, end: bytes, rev: int = 0, size: int = 0) -> Iterator[list[RevKey]]:
+    def iter_revision_batches(
+        self, key: bytes, end: bytes, rev: int = 0, size: int = 0
+    ) -> Iterator[list[RevKey]]:
         """Iterate over the revisions of a range, in key order.
 
         Each slice is based on `size` index entries. If `size` is 0, there is only one slice. A
         caller that allows writes between two slices must keep a mark in ``reads``. Raises
         errors.FutureRev and errors.Compacted like `range_kvs`.
         """
-        main = self._readable(rev)
+        main = self._resolve_read_revision(rev)
         if size:
-            return self.index.slices(key, end, before(main + 1), size)
+            return self.index.iter_revision_batches(key, end, rev_lower_bound(main + 1), size)
         if main == self.rev:
             return iter([self.index.range(key, end)])
         return iter([self.index.range_at(key, end, main)])
 
-    def records(self, revs: Sequence[bytes]) -> list[bytes]:
+    def read_records(self, revs: Sequence[bytes]) -> list[bytes]:
         """Return the records of revisions.
 
-        Raises LargeRead if they have more than `LARGE` bytes.
+        Raises LargeRead if they have more than `MAX_READ_BYTES` bytes.
         """
         # If this many copies of the largest record are within the limit, there is no need to check
         # any sizes.
-        if len(revs) * self.largest <= LARGE or len(revs) == 1:
+        if len(revs) * self.max_record_size <= MAX_READ_BYTES or len(revs) == 1:
             return self.reader.get_revisions(revs)
         # The store contains a large record, so the result may be too large. Read a few records at a
         # time, and stop once there are too many bytes.
         records: list[bytes] = []
-        size, step = 0, max(1, LARGE // self.largest)
+        size, batch_size = 0, max(1, MAX_READ_BYTES // self.max_record_size)
         while len(records) < len(revs):
-            some = self.reader.get_revisions(revs[len(records) : len(records) + step])
-            records += some
-            size += sum(map(len, some))
-            if size > LARGE:
-                raise LargeRead
+            batch = self.reader.get_revisions(revs[len(records) : len(records) + batch_size])
+            records += batch
+            size += sum(map(len, batch))
+            if size > MAX_READ_BYTES:
+                raise ReadTooLargeError
             # Next, read half as many records as would fit if their average size stayed the same.
-            step = max(1, (LARGE - size) * len(records) // (2 * size))
+            batch_size = max(1, (MAX_READ_BYTES - size) * len(records) // (2 * size))
         return records
 
-    def _readable(self, rev: int) -> int:
+    def _resolve_read_revision(self, rev: int) -> int:
         """Return the main revision at which to read if `rev` was requested."""
         if rev > self.rev:
             raise errors.FutureRev
@@ -225,32 +241,38 @@ class StoreReader:
         compacted."""
         if rev < self.compact_rev:
             return None
-        found = self.index.live_at(key, rev)
-        return None if found is None else self.record(found)
+        rev_key = self.index.revision_at(key, rev)
+        return None if rev_key is None else self.read_record(rev_key)
 
     def kv_by_rev(self, rev_key: RevKey) -> bytes | None:
         """Return the record of a revision, or None if a compaction has deleted it."""
         return self.reader.get_revision(rev_key)
 
-    def history(self, first: int, last: int) -> Iterator[Change]:
+    def history(self, first: int, last: int) -> Iterator[KeyChange]:
         """Iterate over the changes from revision first to last (inclusive), in order.
 
         The last element of each change, the previous revision, is always None. Finish the iteration
         before anything is written, and before the event loop continues.
         """
         # This sorts after all revisions of the transaction before ``first``.
-        previous = before(first - 1) + b"\xff" if first > 0 else b""
-        for rev, record in self.records_after(previous, last, self.compact_rev):
-            yield RevKey(rev), key_of(record), record, None
+        previous = rev_lower_bound(first - 1) + b"\xff" if first > 0 else b""
+        for rev, record in self.iter_records_after(previous, last, self.compact_rev):
+            yield RevKey(rev), decode_key(record), record, None
 
-    def records_after(self, previous: bytes, last: int, compacted: int) -> Iterator[Item]:
+    def iter_records_after(
+        self, previous: bytes, last: int, compact_rev: int
+    ) -> Iterator[KeyValuePair]:
         """Iterate over the records after the revision ``previous``, up to the main revision
-        ``last``. Raises CorruptError if any are missing that are newer than ``compacted``."""
+        ``last``. Raises CorruptError if any are missing that are newer than ``compact_rev``."""
         start = previous + b"\0" if previous else b""
-        for item in self.reader.scan(Bucket.KEY, start, before(last + 1)):
-            if not follows(previous, item[0], compacted):
-                raise self.reader.broken(f"records are missing before revision {main_of(item[0])}")
+        for item in self.reader.scan(Bucket.KEY, start, rev_lower_bound(last + 1)):
+            if not is_valid_next_revision(previous, item[0], compact_rev):
+                raise self.reader.report_corruption(
+                    f"records are missing before revision {main_revision(item[0])}"
+                )
             previous = item[0]
             yield item
-        if max(main_of(previous), compacted, 1) < min(last, self.rev):
-            raise self.reader.broken(f"records are missing after revision {main_of(previous)}")
+        if max(main_revision(previous), compact_rev, 1) < min(last, self.rev):
+            raise self.reader.report_corruption(
+                f"records are missing after revision {main_revision(previous)}"
+            )

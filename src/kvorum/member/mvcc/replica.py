@@ -15,38 +15,38 @@ from typing import Final
 
 from kvorum.common.types import Revision
 from kvorum.member.backend import Bucket
-from kvorum.member.backend.foreign import ForeignDatabase, ForeignTables
+from kvorum.member.backend.foreign import ReadOnlyDatabase, ReadOnlyIndexFile
 from kvorum.member.backend.reading import BackendReader
-from kvorum.member.backend.view import take_bounded
+from kvorum.member.backend.view import take_size_limited_chunk
 from kvorum.member.mvcc.index import LayeredIndex
 from kvorum.member.mvcc.reading import StoreReader
-from kvorum.member.mvcc.stored import StoredIndex
+from kvorum.member.mvcc.stored import DiskIndex
 
-_CHUNK: Final = 1000
+_RECORDS_PER_CHUNK: Final = 1000
 
 
-class Replica:
+class ReadOnlyStore:
     """``store`` has everything that was committed at the last `refresh`, and can be read until
-    `rest`."""
+    `end_transactions`."""
 
-    def __init__(self, database: ForeignDatabase, tables: ForeignTables) -> None:
+    def __init__(self, database: ReadOnlyDatabase, tables: ReadOnlyIndexFile) -> None:
         self.database = database
         self.store = StoreReader(BackendReader(database.path, database))
         self._tables = tables
-        self._number = -1
-        self._last = b""  # the newest record in the index
-        self.rest()
+        self._index_version = -1
+        self._last_rev = b""  # the newest record in the index
+        self.end_transactions()
 
-    def use(self, database: ForeignDatabase) -> None:
+    def switch_database(self, database: ReadOnlyDatabase) -> None:
         """Read another database from now on, which has replaced the present one."""
-        self.rest()
-        former, self.database = self.database, database
+        self.end_transactions()
+        previous, self.database = self.database, database
         self.store.reader = BackendReader(database.path, database)
-        self._number = -1
-        self.rest()
-        former.close()
+        self._index_version = -1
+        self.end_transactions()
+        previous.close()
 
-    def is_current(self) -> bool:
+    def is_database_current(self) -> bool:
         """Whether the database has not been replaced."""
         return self.database.is_current()
 
@@ -57,39 +57,42 @@ class Replica:
         index if that was more recent. Raises BackendError.
         """
         store = self.store
-        self.rest()
+        self.end_transactions()
         while True:
-            number, tables = self._tables.begin()
+            version, tables = self._tables.begin_read()
             store.reader.begin_read(self.database)
-            if self._tables.is_current(number):
+            if self._tables.is_current(version):
                 break
             store.reader.end_read()
-        stored = None if tables is None else StoredIndex(tables)
-        if number == self._number:
-            store.index.stored = stored  # the same content in another transaction
-            self._replay(store.index)
+        disk = None if tables is None else DiskIndex(tables)
+        if version == self._index_version:
+            store.index.disk = disk  # the same content in another transaction
+            self._replay_new_records(store.index)
         else:
-            reached = [] if stored is None else stored.reached()
-            index, self._last, store.largest = LayeredIndex(), b"", 0
-            if reached:
-                index = LayeredIndex(stored, doubtful=reached[-1].last)
-                self._last, store.largest = reached[0].last, reached[0].largest
-            self._replay(index)
-            store.index.replace(index)
-            self._number = number
-        scheduled = store.read_marks()[1]
+            checkpoints = [] if disk is None else disk.read_checkpoints()
+            index, self._last_rev, store.max_record_size = LayeredIndex(), b"", 0
+            if checkpoints:
+                index = LayeredIndex(disk, partial_flush_rev=checkpoints[-1].last_rev)
+                self._last_rev, store.max_record_size = (
+                    checkpoints[0].last_rev,
+                    checkpoints[0].max_record_size,
+                )
+            self._replay_new_records(index)
+            store.index.replace_contents(index)
+            self._index_version = version
+        scheduled = store.load_compaction_markers()[1]
         # A compaction may have deleted some records already.
         store.compact_rev = Revision(max(store.compact_rev, scheduled))
 
-    def _replay(self, index: LayeredIndex) -> None:
+    def _replay_new_records(self, index: LayeredIndex) -> None:
         """Add the records that the index lacks."""
         store = self.store
-        records = store.reader.scan(Bucket.KEY, self._last + b"\0" if self._last else b"")
-        while chunk := take_bounded(records, _CHUNK):
-            store.largest = max(store.largest, index.replay(chunk))
-            self._last = chunk[-1][0]
+        records = store.reader.scan(Bucket.KEY, self._last_rev + b"\0" if self._last_rev else b"")
+        while chunk := take_size_limited_chunk(records, _RECORDS_PER_CHUNK):
+            store.max_record_size = max(store.max_record_size, index.replay_records(chunk))
+            self._last_rev = chunk[-1][0]
 
-    def rest(self) -> None:
+    def end_transactions(self) -> None:
         """Close both transactions, so that the other process can reuse all pages."""
         self.store.reader.end_read()
-        self._tables.end()
+        self._tables.end_read()

@@ -25,11 +25,11 @@ from typing import Any, Final, cast
 from kvorum.common.types import Revision, RevKey
 
 REV_KEY_LEN: Final = 17
-SEPARATOR: Final = 0x5F
+REV_SEPARATOR: Final = 0x5F
 TOMBSTONE_MARK: Final = b"t"
 
-SCHEDULED: Final = b"scheduledCompactRev"
-FINISHED: Final = b"finishedCompactRev"
+SCHEDULED_COMPACT_KEY: Final = b"scheduledCompactRev"
+FINISHED_COMPACT_KEY: Final = b"finishedCompactRev"
 """The names of two marks in the backend, as in etcd.
 
 They contain the revisions of the last compaction that was scheduled, and of the last one that has
@@ -37,19 +37,19 @@ finished.
 """
 
 pack_rev: Final = cast(Callable[[int, int, int], RevKey], Struct(">QBQ").pack)
-"""``pack_rev(main, SEPARATOR, sub)`` creates a RevKey. For hot paths; otherwise use `rev_key`."""
-_TOMBSTONE_ENDS: Final = [bytes((last,)) + TOMBSTONE_MARK for last in range(256)]
+"""``pack_rev(main, SEPARATOR, sub)`` creates a RevKey. For hot paths; otherwise use `encode_rev_key`."""
+_TOMBSTONE_SUFFIXES: Final = [bytes((byte,)) + TOMBSTONE_MARK for byte in range(256)]
 _pack_main: Final = Struct(">Q").pack
 
 
-def rev_key(main: int, sub: int = 0) -> RevKey:
+def encode_rev_key(main: int, sub: int = 0) -> RevKey:
     """Return the revision of the put that was change number ``sub`` in transaction ``main``."""
-    return pack_rev(main, SEPARATOR, sub)
+    return pack_rev(main, REV_SEPARATOR, sub)
 
 
-def tombstone_key(main: int, sub: int = 0) -> RevKey:
+def encode_tombstone_key(main: int, sub: int = 0) -> RevKey:
     """Return the revision of the delete that was change number ``sub`` in transaction ``main``."""
-    return RevKey(pack_rev(main, SEPARATOR, sub) + TOMBSTONE_MARK)
+    return RevKey(pack_rev(main, REV_SEPARATOR, sub) + TOMBSTONE_MARK)
 
 
 def is_tombstone(key: bytes) -> bool:
@@ -57,38 +57,38 @@ def is_tombstone(key: bytes) -> bool:
     return len(key) > REV_KEY_LEN
 
 
-def main_of(key: bytes) -> Revision:
+def main_revision(key: bytes) -> Revision:
     """Return the main revision in ``key``, which is the number of its transaction."""
     return cast(Revision, int.from_bytes(key[:8], "big"))
 
 
-def follows(previous: bytes, rev: bytes, compacted: int) -> bool:
+def is_valid_next_revision(previous: bytes, rev: bytes, compact_rev: int) -> bool:
     """Whether ``rev`` can be the next record after ``previous``, which may be empty. Revisions are
-    consecutive, except where a compaction at ``compacted`` has deleted some."""
-    main, last = int.from_bytes(rev[:8], "big"), int.from_bytes(previous[:8], "big")
-    if rev <= previous or main > max(last, compacted, 1) + 1:
+    consecutive, except where a compaction at ``compact_rev`` has deleted some."""
+    main, previous_main = int.from_bytes(rev[:8], "big"), int.from_bytes(previous[:8], "big")
+    if rev <= previous or main > max(previous_main, compact_rev, 1) + 1:
         return False
-    sub = int.from_bytes(previous[9:REV_KEY_LEN], "big") + 1 if main == last else 0
-    return main <= compacted or int.from_bytes(rev[9:REV_KEY_LEN], "big") == sub
+    sub = int.from_bytes(previous[9:REV_KEY_LEN], "big") + 1 if main == previous_main else 0
+    return main <= compact_rev or int.from_bytes(rev[9:REV_KEY_LEN], "big") == sub
 
 
-def before(main: int) -> bytes:
+def rev_lower_bound(main: int) -> bytes:
     """Return the boundary before a transaction.
 
-    ``before(5)`` is greater than every revision of transaction 4, and less than every revision of
+    ``rev_lower_bound(5)`` is greater than every revision of transaction 4, and less than every revision of
     transaction 5.
     """
     return _pack_main(main)
 
 
-def tombstones_from(main: int, sub: int, count: int) -> list[RevKey]:
+def encode_tombstone_keys(main: int, sub: int, count: int) -> list[RevKey]:
     """Return the RevKeys of ``count`` deletes in one transaction, from the sub revision ``sub``."""
     # Those that differ only in the last byte of their sub revision are created together.
-    found: list[Any] = []
+    keys: list[Any] = []
     end = sub + count
     while sub < end:
-        start = pack_rev(main, SEPARATOR, sub)[:-1]
-        ends = _TOMBSTONE_ENDS[sub & 255 : (sub & 255) + end - sub]
-        found += [start + last for last in ends]
-        sub += len(ends)
-    return found
+        prefix = pack_rev(main, REV_SEPARATOR, sub)[:-1]
+        suffixes = _TOMBSTONE_SUFFIXES[sub & 255 : (sub & 255) + end - sub]
+        keys += [prefix + suffix for suffix in suffixes]
+        sub += len(suffixes)
+    return keys

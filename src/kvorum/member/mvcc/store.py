@@ -16,30 +16,36 @@ from typing import Any, Final, Protocol
 
 from kvorum.common import errors, failpoint
 from kvorum.common.types import LeaseID, Revision
-from kvorum.member.backend import Backend, Bucket, CorruptRecord, SortedRevisions, ViewLostError
+from kvorum.member.backend import (
+    Backend,
+    Bucket,
+    CorruptRecordError,
+    SortedRevisions,
+    ViewClosedError,
+)
 from kvorum.member.mvcc.compaction import Compaction
 from kvorum.member.mvcc.hash import HashSpec, KeyValueHash, hash_records
-from kvorum.member.mvcc.index import PAGE, TO_THE_END, Deletion, LayeredIndex
-from kvorum.member.mvcc.indexer import Indexer
-from kvorum.member.mvcc.kv import encode
-from kvorum.member.mvcc.reading import NO_COMPACTION, Change, Moment, StoreReader
+from kvorum.member.mvcc.index import KEYS_PER_PAGE, OPEN_RANGE_END, DeletedKey, LayeredIndex
+from kvorum.member.mvcc.indexer import IndexFileManager
+from kvorum.member.mvcc.kv import encode_key_value
+from kvorum.member.mvcc.reading import NO_COMPACTION, KeyChange, StoreReader, StoreSnapshot
 from kvorum.member.mvcc.revision import (
-    FINISHED,
-    SCHEDULED,
-    SEPARATOR,
-    before,
-    main_of,
+    FINISHED_COMPACT_KEY,
+    REV_SEPARATOR,
+    SCHEDULED_COMPACT_KEY,
+    encode_rev_key,
+    main_revision,
     pack_rev,
-    rev_key,
+    rev_lower_bound,
 )
 
 MAX_HASHES: Final = 10
 """How many hashes of compactions are saved, as in etcd."""
 
-_REVISION: Final[Any] = itemgetter(0)
-_KEY: Final[Any] = itemgetter(1)
-_RECORD: Final[Any] = itemgetter(2)
-"""Parts of a `Deletion`. With these, a loop over all of them runs in C."""
+_GET_REVISION: Final[Any] = itemgetter(0)
+_GET_KEY: Final[Any] = itemgetter(1)
+_GET_RECORD: Final[Any] = itemgetter(2)
+"""Parts of a `DeletedKey`. With these, a loop over all of them runs in C."""
 
 
 class LeaseAttacher(Protocol):
@@ -61,22 +67,22 @@ class LeaseAttacher(Protocol):
     def detach_all(self, keys: Iterable[bytes]) -> None:
         """Record that many keys were deleted."""
 
-    def restored(self, held: Callable[[int], Iterable[bytes]]) -> None:
-        """Record that the keys were read from scratch. ``held`` returns the keys that the index
+    def set_key_loader(self, load_keys: Callable[[int], Iterable[bytes]]) -> None:
+        """Record that the keys were read from scratch. ``load_keys`` returns the keys that the index
         file lists under a lease, and is called when they are needed."""
 
 
-class NoLeases:
+class NullLeaseAttacher:
     """Replaces the lessor in a store without leases."""
 
     def attach(self, lease: LeaseID, key: bytes) -> None: ...
 
     def detach(self, key: bytes) -> None: ...
     def detach_all(self, keys: Iterable[bytes]) -> None: ...
-    def restored(self, held: Callable[[int], Iterable[bytes]]) -> None: ...
+    def set_key_loader(self, load_keys: Callable[[int], Iterable[bytes]]) -> None: ...
 
 
-class Operations:
+class OperationCounters:
     """Counts operations since startup for the metrics, according to etcd's rules.
 
     A put, a range and a delete of a range each count as one operation. ``txns`` counts the
@@ -114,13 +120,13 @@ class Store(StoreReader):
     def __init__(self, backend: Backend, leases: LeaseAttacher | None = None) -> None:
         super().__init__(backend)
         self.backend = backend
-        self.leases: LeaseAttacher = NoLeases() if leases is None else leases
-        self.changes: list[Change] = []
-        self.operations = Operations()
+        self.leases: LeaseAttacher = NullLeaseAttacher() if leases is None else leases
+        self.changes: list[KeyChange] = []
+        self.operations = OperationCounters()
         self.compactions: deque[Compaction] = deque()
         """The unfinished compactions, oldest first. The task that runs them also removes them."""
         self.hashes: list[KeyValueHash] = []
-        self.indexer = Indexer(self)
+        self.index_manager = IndexFileManager(self)
         self._reset()
 
     def _reset(self) -> None:
@@ -132,13 +138,13 @@ class Store(StoreReader):
         for job in self.compactions:
             job.abandoned = True
         self.compactions = deque()  # the task that runs the old compactions empties the old queue
-        self.reads: set[object] = set()
+        self.active_reads: set[object] = set()
         """A mark for each read that continues while others write. Each compaction waits for the
         reads that started before it. `restore` replaces this set, which tells a read that the
         store's content was replaced."""
-        self.writing = False
+        self.in_write_txn = False
         """Whether a `WriteTxn` is open."""
-        self.largest = 0
+        self.max_record_size = 0
 
     def restore(self) -> None:
         """Read the state from the backend, at startup or after its content was replaced.
@@ -147,16 +153,16 @@ class Store(StoreReader):
         did not finish, it is scheduled again.
         """
         self._reset()
-        finished, scheduled = self.read_marks()
-        self.indexer.restore(finished, scheduled)
+        finished, scheduled = self.load_compaction_markers()
+        self.index_manager.restore(finished, scheduled)
         # If the last compaction did not finish, it is scheduled again.
         if scheduled > max(finished, 0):  # etcd does not resume a compaction at 0
             self.compact(scheduled)
 
-    def attach_keys(self) -> None:
+    def attach_keys_to_leases(self) -> None:
         """Tell the lessor which keys have leases, after reading the index."""
-        self.leases.restored(self.index.held)
-        for key, lease in self.index.leased():
+        self.leases.set_key_loader(self.index.flushed_keys_for_lease)
+        for key, lease in self.index.unflushed_leased_keys():
             with suppress(errors.LeaseNotFound):  # etcd also starts if a lease is missing
                 self.leases.attach(LeaseID(lease), key)
 
@@ -174,13 +180,13 @@ class Store(StoreReader):
         return main
 
     def _put(self, main: int, sub: int, key: bytes, value: bytes, lease: LeaseID) -> None:
-        rev = pack_rev(main, SEPARATOR, sub)
-        created, version, previous = self.index.put(key, rev, main, lease)
-        record = encode(key, created, main, version, value, lease)
+        rev = pack_rev(main, REV_SEPARATOR, sub)
+        create_rev, version, previous = self.index.put(key, rev, main, lease)
+        record = encode_key_value(key, create_rev, main, version, value, lease)
         self.backend.put_revision(rev, record)
         self.operations.put_bytes += len(key) + len(value)
-        if len(record) > self.largest:
-            self.largest = len(record)
+        if len(record) > self.max_record_size:
+            self.max_record_size = len(record)
         # The attachment is not stored, because it follows from the put in the same way on every
         # member.
         if lease:
@@ -190,26 +196,28 @@ class Store(StoreReader):
             self.leases.detach(key)
         self.changes.append((rev, key, record, previous))
 
-    def _record_deleted(self, deleted: list[Deletion]) -> int:
+    def _write_tombstones(self, deleted: list[DeletedKey]) -> int:
         """Write the tombstones of keys that the index has deleted, and return their number.
 
         There may be a hundred thousand, and this blocks all other requests. Therefore each step
         handles all keys at once where possible.
         """
         if deleted:
-            self.backend.put_tombstones(list(map(_REVISION, deleted)), list(map(_RECORD, deleted)))
-            self.leases.detach_all(map(_KEY, deleted))
+            self.backend.put_tombstones(
+                list(map(_GET_REVISION, deleted)), list(map(_GET_RECORD, deleted))
+            )
+            self.leases.detach_all(map(_GET_KEY, deleted))
             self.changes += deleted
         return len(deleted)
 
-    def take_changes(self) -> list[Change]:
+    def take_changes(self) -> list[KeyChange]:
         """Return the changes since the last call, in revision order."""
-        assert not self.writing, "a transaction is open"
+        assert not self.in_write_txn, "a transaction is open"
         changes, self.changes = self.changes, []
         self.operations.written += len(changes)
         return changes
 
-    def write(self) -> WriteTxn:
+    def begin_write(self) -> WriteTxn:
         """Start a transaction.
 
         There can be only one at a time, and `WriteTxn.end` must be called before the event loop
@@ -232,21 +240,23 @@ class Store(StoreReader):
         backend = self.backend
         # As in etcd, the hash of a compaction is saved only if the previous compaction has
         # finished.
-        complete = backend.get(Bucket.META, SCHEDULED) == backend.get(Bucket.META, FINISHED)
-        job = Compaction(self, rev, self.compact_rev, hashed=complete)
+        previous_finished = backend.get(Bucket.META, SCHEDULED_COMPACT_KEY) == backend.get(
+            Bucket.META, FINISHED_COMPACT_KEY
+        )
+        job = Compaction(self, rev, self.compact_rev, save_hash=previous_finished)
         # From here on, reads are refused, although the records still exist.
         self.compact_rev = Revision(rev)
-        backend.put(Bucket.META, SCHEDULED, rev_key(rev))
-        job.delay += failpoint.evaluate("compactBeforeCommitScheduledCompact").delay
+        backend.put(Bucket.META, SCHEDULED_COMPACT_KEY, encode_rev_key(rev))
+        job.failpoint_delay += failpoint.evaluate("compactBeforeCommitScheduledCompact").delay
         # The mark must be on disk before the first deletion. See compaction.py.
         backend.commit_soon()
-        job.delay += failpoint.evaluate("compactAfterCommitScheduledCompact").delay
+        job.failpoint_delay += failpoint.evaluate("compactAfterCommitScheduledCompact").delay
         self.compactions.append(job)
         return job
 
     # Hashes
 
-    def keep_hash(self, value: KeyValueHash) -> None:
+    def save_compaction_hash(self, value: KeyValueHash) -> None:
         """Save the hash of a compaction. If there are too many, drop the oldest one."""
         self.hashes = sorted([*self.hashes, value], key=lambda h: h.rev)[-MAX_HASHES:]
 
@@ -261,47 +271,47 @@ class Store(StoreReader):
         while True:
             try:
                 return await self._hash_kv(rev)
-            except ViewLostError:
+            except ViewClosedError:
                 continue  # the file had to grow; its size doubles each time, so this ends
-            except CorruptRecord as error:
-                await self.backend.until_repaired(error)
+            except CorruptRecordError as error:
+                await self.backend.wait_for_repair(error)
 
     async def _hash_kv(self, rev: int) -> tuple[KeyValueHash, Revision]:
         # As in etcd, a saved hash is returned even if its revision has since been compacted.
-        for stored in self.hashes:
-            if stored.rev == rev > 0:  # a hash for a compaction at 0 is not the one for "now"
-                return stored, self.rev
+        for saved in self.hashes:
+            if saved.rev == rev > 0:  # a hash for a compaction at 0 is not the one for "now"
+                return saved, self.rev
         if rev > self.rev:
             raise errors.FutureRev
         while True:
-            current, compacted = self.rev, self.compact_rev
-            at = rev if rev > 0 else current
-            if at < compacted:
+            current, compact_rev = self.rev, self.compact_rev
+            hash_rev = rev if rev > 0 else current
+            if hash_rev < compact_rev:
                 raise errors.Compacted
-            gone = await self._superseded(at, compacted)
+            superseded = await self._find_superseded(hash_rev, compact_rev)
             await self.backend.commit()
-            if compacted == self.compact_rev:
+            if compact_rev == self.compact_rev:
                 break
             # A compaction has started in the meantime, so "now" is a later revision.
         # There is no await between reading the compaction revision and creating the view. Therefore
         # everything missing from the view was deleted by compactions up to that revision.
-        spec = HashSpec(at, compacted, gone=gone)
+        spec = HashSpec(hash_rev, compact_rev, superseded=superseded)
         with self.backend.read_view() as view:
-            work = partial(hash_records, view, spec)
-            return await self.backend.in_thread(work, "hash_rev"), current
+            compute_hash = partial(hash_records, view, spec)
+            return await self.backend.run_in_thread(compute_hash, "hash_rev"), current
 
-    async def _superseded(self, at: int, compacted: int) -> SortedRevisions | None:
-        """Return the revisions up to `compacted` that do not count for a hash at `at`.
+    async def _find_superseded(self, hash_rev: int, compact_rev: int) -> SortedRevisions | None:
+        """Return the revisions up to `compact_rev` that do not count for a hash at `hash_rev`.
 
-        These are the revisions that a compaction at `at` would delete. But if it would not keep any
+        These are the revisions that a compaction at `hash_rev` would delete. But if it would not keep any
         keys, everything counts that the last compaction has left. This is a quirk of etcd: see
         hash.py. Returns None if there was no compaction yet.
         """
-        if compacted < 0:
+        if compact_rev < 0:
             return None
         # The last compaction may still be deleting revisions, which must not change the hash.
-        kept = at if await self.has_keys_at(at) else compacted
-        return await self.indexer.superseded(kept, compacted)
+        keep_rev = hash_rev if await self.has_keys_at(hash_rev) else compact_rev
+        return await self.index_manager.find_superseded(keep_rev, compact_rev)
 
     async def has_keys_at(self, rev: int) -> bool:
         """Whether there were any keys at a revision.
@@ -309,10 +319,15 @@ class Store(StoreReader):
         As in etcd, this ignores keys that were deleted and put again in that revision.
         """
         index = self.index
-        for some in index.slices(b"", TO_THE_END, before(rev + 1), PAGE):
-            if any(main_of(found) < rev or not index.is_reborn(found) for found in some):
+        for batch in index.iter_revision_batches(
+            b"", OPEN_RANGE_END, rev_lower_bound(rev + 1), KEYS_PER_PAGE
+        ):
+            if any(
+                main_revision(key_rev) < rev or not index.is_recreated_in_txn(key_rev)
+                for key_rev in batch
+            ):
                 return True
-            await self.backend.pause(0)
+            await self.backend.sleep(0)
         return False
 
 
@@ -324,8 +339,8 @@ class WriteTxn:
     """
 
     def __init__(self, store: Store) -> None:
-        assert not store.writing, "a transaction inside a transaction"
-        store.writing = True
+        assert not store.in_write_txn, "a transaction inside a transaction"
+        store.in_write_txn = True
         self.store = store
         self.ranges = 0
         self._main = Revision(store.rev + 1)
@@ -335,7 +350,7 @@ class WriteTxn:
 
     def put(self, key: bytes, value: bytes, lease: LeaseID) -> Revision:
         """Put a key, and return the revision of the transaction. The lease must exist."""
-        assert self.store.writing, "the transaction has ended"
+        assert self.store.in_write_txn, "the transaction has ended"
         self.store._put(self._main, self._sub, key, value, lease)
         self.store.rev = self._main
         self._sub += 1
@@ -343,21 +358,21 @@ class WriteTxn:
 
     def delete_range(self, key: bytes, end: bytes) -> int:
         """Delete the live keys of a range, in key order, and return their number."""
-        assert self.store.writing, "the transaction has ended"
-        return self._delete(self.store.index.delete(key, end, self._main, self._sub))
+        assert self.store.in_write_txn, "the transaction has ended"
+        return self._apply_deletions(self.store.index.delete(key, end, self._main, self._sub))
 
     def delete_keys(self, keys: Collection[bytes]) -> int:
         """Delete individual keys in the given order, and return how many of them were live.
 
         As in etcd, each key counts as an operation.
         """
-        assert self.store.writing, "the transaction has ended"
+        assert self.store.in_write_txn, "the transaction has ended"
         self._deletes += len(keys) - 1
-        return self._delete(self.store.index.delete_keys(keys, self._main, self._sub))
+        return self._apply_deletions(self.store.index.delete_keys(keys, self._main, self._sub))
 
-    def _delete(self, in_index: list[Deletion]) -> int:
+    def _apply_deletions(self, deletions: list[DeletedKey]) -> int:
         """Write and count what the index has deleted."""
-        deleted = self.store._record_deleted(in_index)
+        deleted = self.store._write_tombstones(deletions)
         if deleted:
             self.store.rev = self._main
         self._sub += deleted
@@ -365,30 +380,32 @@ class WriteTxn:
         self._deleted += deleted
         return deleted
 
-    def moment(self, rev: int = 0) -> Moment:
-        """Like `Store.moment`, but "now" includes the changes made so far, and not later ones."""
+    def snapshot(self, rev: int = 0) -> StoreSnapshot:
+        """Like `Store.snapshot`, but "now" includes the changes made so far, and not later ones."""
         store = self.store
-        main = store._readable(rev)
-        now = pack_rev(self._main, SEPARATOR, self._sub)
-        return Moment(store, store.rev, now if main == store.rev else before(main + 1))
+        main = store._resolve_read_revision(rev)
+        current_bound = pack_rev(self._main, REV_SEPARATOR, self._sub)
+        return StoreSnapshot(
+            store, store.rev, current_bound if main == store.rev else rev_lower_bound(main + 1)
+        )
 
     def end(self) -> Revision:
         """End the transaction, and return the store's new revision."""
         store = self.store
-        assert store.writing, "the transaction has ended"
+        assert store.in_write_txn, "the transaction has ended"
         assert store.rev == self._main - (not self._sub), (store.rev, self._main, self._sub)
-        store.writing = False
-        self._report(store.operations)
+        store.in_write_txn = False
+        self._update_counters(store.operations)
         return store.rev
 
-    def _report(self, operations: Operations) -> None:
+    def _update_counters(self, operations: OperationCounters) -> None:
         """Add this transaction to the store's counters."""
         puts = self._sub - self._deleted
-        others = self.ranges + self._deletes
-        # Most transactions contain only puts, which are not counted here: see `Operations`.
-        if others:
+        non_puts = self.ranges + self._deletes
+        # Most transactions contain only puts, which are not counted here: see `OperationCounters`.
+        if non_puts:
             operations.ranges += self.ranges
             operations.deletes += self._deletes
             operations.deleted += self._deleted
-        if puts + others > 1:
+        if puts + non_puts > 1:
             operations.txns += 1

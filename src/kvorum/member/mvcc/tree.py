@@ -14,14 +14,14 @@ from typing import Any, Final
 
 from BTrees.OOBTree import OOSet, OOTreeSet
 
-LEAF_SIZE: Final = 60
+MAX_LEAF_KEYS: Final = 60
 """How many keys fit into a leaf before it is split."""
-LEAF_FILL: Final = 45
-"""How many keys `_build` puts into a leaf, which leaves space for more."""
+INITIAL_LEAF_KEYS: Final = 45
+"""How many keys `_build_tree_set` puts into a leaf, which leaves space for more."""
 FAN_OUT: Final = 180
-"""How many children `_build` gives to an inner node. BTrees allows 250."""
-assert LEAF_FILL < LEAF_SIZE, (LEAF_FILL, LEAF_SIZE)
-_FEW: Final = 8
+"""How many children `_build_tree_set` gives to an inner node. BTrees allows 250."""
+assert INITIAL_LEAF_KEYS < MAX_LEAF_KEYS, (INITIAL_LEAF_KEYS, MAX_LEAF_KEYS)
+_REBUILD_RATIO: Final = 8
 """If a set has at least this many members per new key, adding the keys one by one is faster."""
 
 
@@ -31,57 +31,59 @@ class TreeSet(OOTreeSet):  # type: ignore[misc] # BTrees is not typed
     It is not slower.
     """
 
-    max_leaf_size = LEAF_SIZE
+    max_leaf_size = MAX_LEAF_KEYS
 
 
-def united(members: TreeSet, keys: Sequence[bytes]) -> TreeSet:
+def add_sorted_keys(members: TreeSet, keys: Sequence[bytes]) -> TreeSet:
     """Return the set ``members`` with ``keys`` added, which must be ascending and not in the set
     yet.
 
     The result can be the same object, modified, or a new one.
     """
     # The first condition is for speed, because ``len`` visits every leaf.
-    if len(keys) == 1 or len(keys) * _FEW < len(members):
+    if len(keys) == 1 or len(keys) * _REBUILD_RATIO < len(members):
         members.update(keys)
         return members
     # Python sorts two ascending runs in linear time.
-    return _build(sorted(chain(members, keys)))
+    return _build_tree_set(sorted(chain(members, keys)))
 
 
-def _build(keys: Sequence[bytes]) -> TreeSet:
+def _build_tree_set(keys: Sequence[bytes]) -> TreeSet:
     """Build a set from ascending keys, starting with the leaves."""
     if not keys:
         return TreeSet()
-    nodes = _leaves(keys)
+    nodes = _build_leaves(keys)
     # For each node on the current level, the first leaf below it, and its lowest key.
     first_leaves = nodes
-    lowest = keys[::LEAF_FILL]
+    lowest = keys[::INITIAL_LEAF_KEYS]
     while True:
         starts = range(0, len(nodes), FAN_OUT)
         parents = [
-            _inner(nodes[at : at + FAN_OUT], lowest[at : at + FAN_OUT], first_leaves[at])
-            for at in starts
+            _build_inner_node(
+                nodes[start : start + FAN_OUT], lowest[start : start + FAN_OUT], first_leaves[start]
+            )
+            for start in starts
         ]
         if len(parents) == 1:
             return parents[0]
-        first_leaves = [first_leaves[at] for at in starts]
-        lowest = [lowest[at] for at in starts]
+        first_leaves = [first_leaves[start] for start in starts]
+        lowest = [lowest[start] for start in starts]
         nodes = parents
 
 
-def _leaves(keys: Sequence[bytes]) -> list[Any]:
+def _build_leaves(keys: Sequence[bytes]) -> list[Any]:
     leaves: list[Any] = []
     # Create the last leaf first, because each leaf refers to the next one.
-    for at in reversed(range(0, len(keys), LEAF_FILL)):
+    for start in reversed(range(0, len(keys), INITIAL_LEAF_KEYS)):
         leaf = OOSet()
-        content = tuple(keys[at : at + LEAF_FILL])
+        content = tuple(keys[start : start + INITIAL_LEAF_KEYS])
         leaf.__setstate__((content, leaves[-1]) if leaves else (content,))
         leaves.append(leaf)
     leaves.reverse()
     return leaves
 
 
-def _inner(children: Sequence[Any], lowest: Sequence[bytes], first_leaf: Any) -> TreeSet:
+def _build_inner_node(children: Sequence[Any], lowest: Sequence[bytes], first_leaf: Any) -> TreeSet:
     """Return the parent of ``children``, whose lowest keys are in ``lowest``."""
     # The first child has no key, because it contains everything below the second child's keys.
     state = [children[0]]

@@ -12,69 +12,76 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any, Final
 
-from kvorum.member.backend import Aside, DerivedFile
-from kvorum.member.mvcc.layer import Layer
-from kvorum.member.mvcc.stored import TABLES, Reached, Saving, forget, save, superseded
-from kvorum.member.mvcc.tree import united
+from kvorum.member.backend import DerivedIndexFile, IndexSubprocess
+from kvorum.member.mvcc.layer import Memtable
+from kvorum.member.mvcc.stored import (
+    INDEX_TABLES,
+    FlushStep,
+    IndexCheckpoint,
+    plan_flush_steps,
+    prune_compacted_rows,
+    scan_superseded_revisions,
+)
+from kvorum.member.mvcc.tree import add_sorted_keys
 
-SENT: Final = ("newest", "older", "names", "reborn", "leased", "long")
+SENT_ATTRIBUTES: Final = ("newest", "older", "names", "reborn", "leased", "long")
 """The parts of a layer that are needed to write it."""
-CHUNK: Final = 10_000
+ENTRIES_PER_MESSAGE: Final = 10_000
 """The number of entries in one message.
 
 Encoding them takes 2 ms, during which no other thread can run.
 """
 
 
-class IndexWriter:
-    """Sends requests to the other process. The methods raise OSError, like `Aside.ask`."""
+class SubprocessIndexWriter:
+    """Sends requests to the other process. The methods raise OSError, like `IndexSubprocess.send_request`."""
 
-    def __init__(self, file: DerivedFile) -> None:
-        self._aside = Aside(file.path, __name__)
-        self._writes = 0
-        self.close = file.on_close = self._aside.close
-        file.interrupt = self._aside.kill
+    def __init__(self, file: DerivedIndexFile) -> None:
+        self._subprocess = IndexSubprocess(file.path, __name__)
+        self._write_count = 0
+        self.close = file.on_close = self._subprocess.close
+        file.interrupt = self._subprocess.kill
 
     @property
-    def mark(self) -> bytes:
-        """Identifies the latest write in the file. See `stored.save`."""
-        return self._aside.token + self._writes.to_bytes(8, "big")
+    def write_id(self) -> bytes:
+        """Identifies the latest write in the file. See `stored.plan_flush_steps`."""
+        return self._subprocess.token + self._write_count.to_bytes(8, "big")
 
-    def begin(self, layer: Layer, reached: Reached) -> int:
+    def send_memtable(self, memtable: Memtable, checkpoint: IndexCheckpoint) -> int:
         """Send a layer, and return the number of parts in which it will be written."""
-        self._writes += 1
-        for name in SENT:
-            members = getattr(layer, name)
-            items = iter(members.items() if isinstance(members, dict) else members)
-            while some := list(islice(items, CHUNK)):
-                self.ask("add", name, some)
-        return int(self.ask("begin", self.mark, *reached))
+        self._write_count += 1
+        for name in SENT_ATTRIBUTES:
+            entries = getattr(memtable, name)
+            items = iter(entries.items() if isinstance(entries, dict) else entries)
+            while batch := list(islice(items, ENTRIES_PER_MESSAGE)):
+                self.call("add", name, batch)
+        return int(self.call("begin", self.write_id, *checkpoint))
 
-    def ask(self, name: str, *arguments: Any) -> Any:
-        """Call a method of `LayerParts`, or run a step of a compaction."""
-        return self._aside.ask(name, *arguments)
+    def call(self, name: str, *arguments: Any) -> Any:
+        """Call a method of `MemtableWriter`, or run a step of a compaction."""
+        return self._subprocess.send_request(name, *arguments)
 
 
-class LayerParts:
+class MemtableWriter:
     """In the other process: the layer that it receives, and the parts in which it is written."""
 
-    def __init__(self, file: DerivedFile) -> None:
-        file.join(TABLES)
+    def __init__(self, file: DerivedIndexFile) -> None:
+        file.open_shared(INDEX_TABLES)
         self._file = file
-        self._layer = Layer()
-        self._parts: Iterator[Saving] = iter(())
+        self._memtable = Memtable()
+        self._parts: Iterator[FlushStep] = iter(())
 
-    def add(self, name: str, members: list[Any]) -> None:
+    def add_entries(self, name: str, entries: list[Any]) -> None:
         """Add some entries to the layer."""
         if name == "names":  # they arrive in order, and building the tree at once is much faster
-            self._layer.names = united(self._layer.names, members)
+            self._memtable.added = add_sorted_keys(self._memtable.added, entries)
         else:
-            getattr(self._layer, name).update(members)
+            getattr(self._memtable, name).update(entries)
 
-    def begin(self, mark: bytes, *reached: Any) -> int:
+    def start_write(self, write_id: bytes, *checkpoint: Any) -> int:
         """Start writing the layer, which is now complete. Return its number of parts."""
-        parts = save(self._layer, Reached(*reached), iter, mark)
-        self._layer, self._parts = Layer(), iter(parts)
+        parts = plan_flush_steps(self._memtable, IndexCheckpoint(*checkpoint), iter, write_id)
+        self._memtable, self._parts = Memtable(), iter(parts)
         return len(parts)
 
     def write(self) -> None:
@@ -82,20 +89,24 @@ class LayerParts:
         self._file.write(next(self._parts))
 
 
-def worker(file: DerivedFile) -> Callable[..., Any]:
-    """Return the function that handles the requests of `IndexWriter`."""
-    layer = LayerParts(file)
+def worker(file: DerivedIndexFile) -> Callable[..., Any]:
+    """Return the function that handles the requests of `SubprocessIndexWriter`."""
+    writer = MemtableWriter(file)
 
-    def answer(name: str, *arguments: Any) -> Any:
-        method = getattr(layer, name, None)
-        return compact(file, name, *arguments) if method is None else method(*arguments)
+    def handle_request(name: str, *arguments: Any) -> Any:
+        method = getattr(writer, name, None)
+        return run_compaction_step(file, name, *arguments) if method is None else method(*arguments)
 
-    return answer
+    return handle_request
 
 
-def compact(file: DerivedFile, name: str, *arguments: Any, paced: bool = False) -> Any:
-    """Run one step of a compaction (`superseded` or `forget`) with the given arguments."""
-    if name == superseded.__name__:
-        return file.read(lambda tables: superseded(tables, *arguments), paced=paced)
-    assert name == forget.__name__, name
-    return file.write(lambda tables: forget(tables, *arguments), paced=paced)
+def run_compaction_step(
+    file: DerivedIndexFile, name: str, *arguments: Any, paced: bool = False
+) -> Any:
+    """Run one step of a compaction (`scan_superseded_revisions` or `prune_compacted_rows`) with the given arguments."""
+    if name == scan_superseded_revisions.__name__:
+        return file.read(
+            lambda tables: scan_superseded_revisions(tables, *arguments), throttled=paced
+        )
+    assert name == prune_compacted_rows.__name__, name
+    return file.write(lambda tables: prune_compacted_rows(tables, *arguments), throttled=paced)

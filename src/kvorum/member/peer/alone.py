@@ -9,7 +9,7 @@ from kvorum.common.types import MemberID
 from kvorum.member.raft.types import Message
 
 
-class Alone:
+class NullTransport:
     """A `Transport` that drops every message and never receives one."""
 
     def send(self, messages: Sequence[Message]) -> None: ...

@@ -7,5 +7,5 @@ class HttpClientError(OSError):
     """Raised when the response is not valid HTTP, or when no connection to the URL is possible."""
 
 
-class ReplyTooLarge(HttpClientError):
+class ResponseTooLargeError(HttpClientError):
     """Raised when the body of the response exceeds the caller's limit."""

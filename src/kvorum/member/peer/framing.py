@@ -10,25 +10,25 @@ from typing import Final
 from kvorum.member.raft.errors import DecodeError
 from kvorum.member.raft.types import Message
 
-MAX_MESSAGE: Final = 512 * 1024 * 1024
+MAX_MESSAGE_BYTES: Final = 512 * 1024 * 1024
 """Maximum size of a message from a peer, as in etcd."""
 
 UINT64: Final = Struct(">Q")
 
 
 class FrameDecoder(ABC):
-    """Accepts pieces of any size, and decodes them only once ``_need`` bytes have arrived. So a
+    """Accepts pieces of any size, and decodes them only once ``_needed_bytes`` bytes have arrived. So a
     large message in many small pieces is joined once, and not copied again for each piece.
     ``limit`` is the maximum size of a message."""
 
-    def __init__(self, limit: int = MAX_MESSAGE) -> None:
+    def __init__(self, limit: int = MAX_MESSAGE_BYTES) -> None:
         self._limit = limit
-        self._parts: list[bytes] = []
+        self._chunks: list[bytes] = []
         """Bytes that are not yet part of a complete message."""
-        self._held = 0
-        """The total length of ``_parts``. Between two calls of `feed`, it is less than
-        ``_need``."""
-        self._need = 1
+        self._buffered_bytes = 0
+        """The total length of ``_chunks``. Between two calls of `feed`, it is less than
+        ``_needed_bytes``."""
+        self._needed_bytes = 1
         """How many bytes are needed to decode anything more."""
 
     def feed(self, data: bytes) -> list[Message]:
@@ -37,32 +37,32 @@ class FrameDecoder(ABC):
 
         Raises DecodeError for invalid data. The decoder cannot be used afterwards.
         """
-        self._held += len(data)
-        if self._parts:
-            self._parts.append(data)
-            if self._held < self._need:
+        self._buffered_bytes += len(data)
+        if self._chunks:
+            self._chunks.append(data)
+            if self._buffered_bytes < self._needed_bytes:
                 return []
-            data = b"".join(self._parts)
-            self._parts.clear()
-        elif self._held < self._need:
-            self._parts.append(data)
+            data = b"".join(self._chunks)
+            self._chunks.clear()
+        elif self._buffered_bytes < self._needed_bytes:
+            self._chunks.append(data)
             return []
-        found: list[Message] = []
-        pos = self._read(data, found)
+        messages: list[Message] = []
+        pos = self._decode_messages(data, messages)
         assert 0 <= pos <= len(data), (pos, len(data))
-        self._held = len(data) - pos
-        assert self._held < self._need, (self._held, self._need)
-        if self._held:
-            self._parts.append(data[pos:])
-        return found
+        self._buffered_bytes = len(data) - pos
+        assert self._buffered_bytes < self._needed_bytes, (self._buffered_bytes, self._needed_bytes)
+        if self._buffered_bytes:
+            self._chunks.append(data[pos:])
+        return messages
 
     @abstractmethod
-    def _read(self, buf: bytes, found: list[Message]) -> int:
-        """Append the complete messages in ``buf`` to ``found``, set ``_need``, and return how much
-        of ``buf`` was decoded. The rest is passed again once there are ``_need`` bytes."""
+    def _decode_messages(self, buf: bytes, messages: list[Message]) -> int:
+        """Append the complete messages in ``buf`` to ``messages``, set ``_needed_bytes``, and return how much
+        of ``buf`` was decoded. The rest is passed again once there are ``_needed_bytes`` bytes."""
 
 
-def checked_size(size: int, limit: int) -> int:
+def check_frame_size(size: int, limit: int) -> int:
     """Return the size that a frame announces, in bytes. Raises DecodeError if it exceeds ``limit``,
     so that no memory is reserved for a false claim."""
     if size > limit:

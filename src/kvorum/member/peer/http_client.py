@@ -17,33 +17,33 @@ from kvorum.common.log import get_logger
 from kvorum.common.net.dialer import Dialer
 from kvorum.common.net.urls import URL, parse_url
 from kvorum.member.membership import ClusterMember
-from kvorum.member.peer.errors import ReplyTooLarge
-from kvorum.member.peer.http_connection import HttpConnection, request_head
+from kvorum.member.peer.errors import ResponseTooLargeError
+from kvorum.member.peer.http_connection import HttpConnection, encode_request_headers
 
 MAX_CONNECTIONS: Final = 64
 """Maximum number of connections to one server. Further requests wait for a connection, which counts
 towards their timeout."""
 
-MAX_IDLE: Final = 8
+MAX_IDLE_CONNECTIONS: Final = 8
 """Maximum number of idle connections to keep for each server."""
 
-IDLE_TIMEOUT: Final = 4.5
+IDLE_TIMEOUT_SECONDS: Final = 4.5
 """Seconds to keep an idle connection. etcd's peer port closes idle connections after 5 s. This
 client must close them earlier, because a request on a closing connection is lost, and only some
-requests can be repeated. The time is longer than `Timing.probe`, so that each probe can reuse the
+requests can be repeated. The time is longer than `TransportTiming.probe`, so that each probe can reuse the
 previous one's connection."""
 
-_REPEATABLE: Final = frozenset(("GET", "HEAD", "OPTIONS"))
+_RETRYABLE_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS"))
 """Methods that do not change anything, so that a lost request can be sent again."""
 _NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 
-Body = bytes | AsyncIterable[bytes]
+RequestBody = bytes | AsyncIterable[bytes]
 T = TypeVar("T")
 
 lg = get_logger()
 
 
-class HttpReply(NamedTuple):
+class ClientResponse(NamedTuple):
     """A complete response. Header names are in lower case."""
 
     status: int
@@ -62,14 +62,14 @@ class HttpClient:
         dialer: Dialer | None = None,
         *,
         max_connections: int = MAX_CONNECTIONS,
-        idle_timeout: float = IDLE_TIMEOUT,
+        idle_timeout: float = IDLE_TIMEOUT_SECONDS,
     ) -> None:
         self.dialer = dialer or Dialer()
         """Opens the client's connections. It can also be used directly to connect to members
         without this client's pools."""
         self._max_connections = max_connections
         self._idle_timeout = idle_timeout
-        self._pools: dict[URL, _Pool] = {}
+        self._pools: dict[URL, _ConnectionPool] = {}
         self._closed = False
 
     async def request(
@@ -79,10 +79,10 @@ class HttpClient:
         path: str,
         *,
         headers: Mapping[str, str] = _NO_HEADERS,
-        body: Body = b"",
+        body: RequestBody = b"",
         timeout: float | None,  # noqa: ASYNC109 - for the whole request, including retries
         max_body: int = 1 << 20,
-    ) -> HttpReply:
+    ) -> ClientResponse:
         """Send a request to the server at ``url`` (without a path), and return the complete
         response.
 
@@ -96,13 +96,15 @@ class HttpClient:
         """
         if self._closed:
             raise ConnectionAbortedError("the HTTP client is closed")
-        where = _parsed(url)
+        parsed_url = _parse_url_cached(url)
         length = len(body) if isinstance(body, bytes) else None
-        head = request_head(method, where, path, headers.items(), length)
+        raw_headers = encode_request_headers(method, parsed_url, path, headers.items(), length)
         # An iterator can be read only once.
-        repeatable = method in _REPEATABLE and isinstance(body, bytes)
+        retryable = method in _RETRYABLE_METHODS and isinstance(body, bytes)
         async with asyncio.timeout(timeout):
-            return await self._pool(where).ask(head, body, max_body, repeatable=repeatable)
+            return await self._get_pool(parsed_url).send_request(
+                raw_headers, body, max_body, retryable=retryable
+            )
 
     async def close(self) -> None:
         """Close all connections. Requests that wait for a response fail."""
@@ -111,29 +113,29 @@ class HttpClient:
             pool.close()
         self._pools.clear()
 
-    def _pool(self, url: URL) -> _Pool:
+    def _get_pool(self, url: URL) -> _ConnectionPool:
         pool = self._pools.get(url)
         if pool is None:
-            self._forget_unused()
-            pool = self._pools[url] = _Pool(
+            self._remove_unused_pools()
+            pool = self._pools[url] = _ConnectionPool(
                 url, self.dialer, self._max_connections, self._idle_timeout
             )
         return pool
 
-    def _forget_unused(self) -> None:
+    def _remove_unused_pools(self) -> None:
         """Remove pools without connections. Members can change their URLs, and the pools of old
         URLs would otherwise accumulate."""
-        for url in [url for url, pool in self._pools.items() if pool.unused]:
+        for url in [url for url, pool in self._pools.items() if pool.is_unused]:
             del self._pools[url]
 
 
 # Requests use the same few URLs.
 @lru_cache(maxsize=256)
-def _parsed(url: str) -> URL:
+def _parse_url_cached(url: str) -> URL:
     return parse_url(url)
 
 
-class _Pool:
+class _ConnectionPool:
     """The connections to one server."""
 
     def __init__(self, url: URL, dialer: Dialer, limit: int, idle_timeout: float) -> None:
@@ -142,7 +144,7 @@ class _Pool:
         self._limit = limit
         self._slots = asyncio.Semaphore(limit)
         self._idle_timeout = idle_timeout
-        self._used = 0
+        self._active_requests = 0
         """Number of requests that have a connection or wait for one."""
         self._idle: dict[HttpConnection, asyncio.TimerHandle] = {}
         """Idle connections, each with the timer that closes it. The most recently used one is
@@ -153,30 +155,32 @@ class _Pool:
         self._closed = False
 
     @property
-    def unused(self) -> bool:
-        return not self._used and not self._idle
+    def is_unused(self) -> bool:
+        return not self._active_requests and not self._idle
 
-    async def ask(self, head: bytes, body: Body, most: int, *, repeatable: bool) -> HttpReply:
+    async def send_request(
+        self, raw_headers: bytes, body: RequestBody, max_body: int, *, retryable: bool
+    ) -> ClientResponse:
         """Send a request as soon as a connection is available."""
-        # Incremented before waiting for a connection, because `_forget_unused` must not remove a
+        # Incremented before waiting for a connection, because `_remove_unused_pools` must not remove a
         # pool with waiting requests.
-        self._used += 1
+        self._active_requests += 1
         try:
             async with self._slots:
-                conn = self._kept()
+                conn = self._pop_idle_connection()
                 if conn is not None:
                     try:
-                        return await self._exchange(conn, head, body, most)
+                        return await self._round_trip(conn, raw_headers, body, max_body)
                     # The server may have closed the connection at the same moment. Other idle
                     # connections may be closed, too, so use a new one.
                     except ConnectionError:
-                        if not repeatable:
+                        if not retryable:
                             raise
-                return await self._exchange(await self._connect(), head, body, most)
+                return await self._round_trip(await self._connect(), raw_headers, body, max_body)
         finally:
-            self._used -= 1
+            self._active_requests -= 1
 
-    def _kept(self) -> HttpConnection | None:
+    def _pop_idle_connection(self) -> HttpConnection | None:
         # Use the most recently used connection, so that the others can time out.
         while self._idle:
             conn, timer = self._idle.popitem()
@@ -193,23 +197,23 @@ class _Pool:
             raise ConnectionAbortedError("the HTTP client is closed")
         return conn
 
-    async def _exchange(
-        self, conn: HttpConnection, head: bytes, body: Body, most: int
-    ) -> HttpReply:
+    async def _round_trip(
+        self, conn: HttpConnection, raw_headers: bytes, body: RequestBody, max_body: int
+    ) -> ClientResponse:
         """Send a request over a connection, which is kept afterwards if it can be reused."""
-        reply = _Reply(most)
+        collector = _ResponseCollector(max_body)
         self._busy.add(conn)
         assert len(self._busy) <= self._limit, (len(self._busy), self._limit)
         sender: asyncio.Task[None] | None = None
         try:
             if isinstance(body, bytes):
-                conn.begin(reply, head + body)
+                conn.start_request(collector, raw_headers + body)
             else:
-                conn.begin(reply, head)
+                conn.start_request(collector, raw_headers)
                 # Sent while waiting for the response, because a server may reject a large body
                 # before it has read everything.
-                sender = asyncio.ensure_future(_send_body(reply, conn, body))
-            return await reply.whole
+                sender = asyncio.ensure_future(_send_body(collector, conn, body))
+            return await collector.response
         except BaseException:
             conn.abort()
             raise
@@ -217,19 +221,21 @@ class _Pool:
             # Before the connection is returned to the pool, because this may show that it cannot be
             # reused.
             if sender is not None:
-                await _stop(sender, conn)
-            self._give_back(conn)
+                await _stop_body_sender(sender, conn)
+            self._release_connection(conn)
 
-    def _give_back(self, conn: HttpConnection) -> None:
+    def _release_connection(self, conn: HttpConnection) -> None:
         """Keep a connection for later requests. Close it instead if its response is incomplete, or
         if there are enough idle ones."""
         self._busy.discard(conn)
-        if conn.closed or conn.busy or self._closed or len(self._idle) >= MAX_IDLE:
+        if conn.closed or conn.is_busy or self._closed or len(self._idle) >= MAX_IDLE_CONNECTIONS:
             conn.abort()
             return
-        self._idle[conn] = self._loop.call_later(self._idle_timeout, self._drop, conn)
+        self._idle[conn] = self._loop.call_later(
+            self._idle_timeout, self._close_idle_connection, conn
+        )
 
-    def _drop(self, conn: HttpConnection) -> None:
+    def _close_idle_connection(self, conn: HttpConnection) -> None:
         del self._idle[conn]
         conn.abort()
 
@@ -243,20 +249,22 @@ class _Pool:
         self._idle.clear()
 
 
-async def _send_body(reply: _Reply, conn: HttpConnection, body: AsyncIterable[bytes]) -> None:
+async def _send_body(
+    collector: _ResponseCollector, conn: HttpConnection, body: AsyncIterable[bytes]
+) -> None:
     try:
-        async for piece in body:
+        async for chunk in body:
             # A chunk with length 0 would end the body (RFC 9112, section 7.1).
-            if piece:
-                await conn.write(b"%x\r\n" % len(piece), piece, b"\r\n")
+            if chunk:
+                await conn.write(b"%x\r\n" % len(chunk), chunk, b"\r\n")
         await conn.write(b"0\r\n\r\n")
     # The caller's iterator may raise anything, which is passed to the caller.
     except Exception as error:
-        reply.lost(error)
+        collector.on_error(error)
         conn.abort()
 
 
-async def _stop(sender: asyncio.Task[None], conn: HttpConnection) -> None:
+async def _stop_body_sender(sender: asyncio.Task[None], conn: HttpConnection) -> None:
     """Stop the task that sends the request's body. If the response arrived before everything was
     sent, the connection cannot be reused, and counts as closed."""
     if not sender.done():
@@ -267,56 +275,58 @@ async def _stop(sender: asyncio.Task[None], conn: HttpConnection) -> None:
     await asyncio.wait((sender,))
 
 
-class _Reply:
-    """The `ReplyReceiver` of one request. ``whole`` receives the response, or the error if there is
+class _ResponseCollector:
+    """The `ResponseReceiver` of one request. ``response`` receives the response, or the error if there is
     none."""
 
-    def __init__(self, most: int) -> None:
-        self.whole: asyncio.Future[HttpReply] = asyncio.get_running_loop().create_future()
-        self._most = most
+    def __init__(self, max_body: int) -> None:
+        self.response: asyncio.Future[ClientResponse] = asyncio.get_running_loop().create_future()
+        self._max_body = max_body
         self._status = 0
         self._headers: dict[str, str] = {}
         self._body = bytearray()
 
-    def head(self, status: int, headers: dict[str, str]) -> None:
+    def on_headers(self, status: int, headers: dict[str, str]) -> None:
         self._status = status
         self._headers = headers
 
-    def data(self, piece: bytes) -> None:
-        self._body += piece
-        if len(self._body) > self._most:
+    def on_data(self, chunk: bytes) -> None:
+        self._body += chunk
+        if len(self._body) > self._max_body:
             self._body.clear()
-            self.lost(ReplyTooLarge(f"the response is larger than {self._most} bytes"))
+            self.on_error(
+                ResponseTooLargeError(f"the response is larger than {self._max_body} bytes")
+            )
 
-    def done(self) -> None:
-        if not self.whole.done():
-            self.whole.set_result(HttpReply(self._status, self._headers, bytes(self._body)))
+    def on_complete(self) -> None:
+        if not self.response.done():
+            self.response.set_result(ClientResponse(self._status, self._headers, bytes(self._body)))
 
-    def lost(self, error: Exception) -> None:
-        if not self.whole.done():
-            self.whole.set_exception(error)
+    def on_error(self, error: Exception) -> None:
+        if not self.response.done():
+            self.response.set_exception(error)
 
 
-async def ask_member(
+async def fetch_from_member(
     http: HttpClient,
     member: ClusterMember,
     path: str,
-    read: Callable[[HttpReply], T],
+    parse: Callable[[ClientResponse], T],
     *,
     timeout: float,  # noqa: ASYNC109 - for each URL
-    failure: str,
+    failure_message: str,
 ) -> T | None:
-    """Send a request to each URL of a member until ``read`` accepts a response. Return the result
-    of ``read``, or None if no response is accepted. ``failure`` is logged for each URL that
+    """Send a request to each URL of a member until ``parse`` accepts a response. Return the result
+    of ``parse``, or None if no response is accepted. ``failure_message`` is logged for each URL that
     fails."""
     for url in member.peer_urls:
         try:
-            return read(await http.request("GET", url, path, timeout=timeout))
+            return parse(await http.request("GET", url, path, timeout=timeout))
         except (OSError, ValueError, KeyError, TypeError) as error:
             # KeyError and TypeError: the response is JSON, but not from a member. Another program
             # may be listening at the URL.
             lg.warn(
-                failure,
+                failure_message,
                 address=url + path,
                 remote_member_id=f"{member.id:x}",
                 error=str(error) or type(error).__name__,

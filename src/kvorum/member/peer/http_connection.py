@@ -1,4 +1,4 @@
-"""A client's HTTP/1.1 connection. httptools parses the response, and a `ReplyReceiver` receives it.
+"""A client's HTTP/1.1 connection. httptools parses the response, and a `ResponseReceiver` receives it.
 
 A connection handles one request at a time. It has no timeouts, so the caller has to close it.
 """
@@ -14,31 +14,31 @@ from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 from kvorum.common.net.urls import URL
 from kvorum.member.peer.errors import HttpClientError
 
-MAX_HEAD: Final = 64 * 1024
+MAX_HEADER_BYTES: Final = 64 * 1024
 """Maximum size of a response's status line and headers. Go's client accepts 10 MiB, but no member
 sends even 1 KiB."""
 
-_BODILESS: Final = frozenset((204, 304))
+_NO_BODY_STATUSES: Final = frozenset((204, 304))
 """Status codes of responses without a body (RFC 9110, sections 15.3.5 and 15.4.5)."""
-_WRITE_AHEAD: Final = 256 * 1024
+_MAX_WRITE_BUFFER_BYTES: Final = 256 * 1024
 """Maximum bytes of a request that may wait for the socket. Beyond that, `HttpConnection.write`
 waits."""
 
 
-class ReplyReceiver(Protocol):
-    """Receives the response to a request: first ``head`` is called, then ``data`` for each piece of
-    the body, then ``done``. ``lost`` can be called at any time. Nothing is called after ``done`` or
-    ``lost``."""
+class ResponseReceiver(Protocol):
+    """Receives the response to a request: first ``on_headers`` is called, then ``on_data`` for each piece of
+    the body, then ``on_complete``. ``on_error`` can be called at any time. Nothing is called after ``on_complete`` or
+    ``on_error``."""
 
-    def head(self, status: int, headers: dict[str, str]) -> None:
+    def on_headers(self, status: int, headers: dict[str, str]) -> None:
         """Receive the status and headers. Header names are in lower case, and the values of
         repeated headers are joined with commas."""
 
-    def data(self, piece: bytes) -> None: ...
+    def on_data(self, chunk: bytes) -> None: ...
 
-    def done(self) -> None: ...
+    def on_complete(self) -> None: ...
 
-    def lost(self, error: OSError) -> None: ...
+    def on_error(self, error: OSError) -> None: ...
 
 
 class HttpConnection(asyncio.Protocol):
@@ -48,37 +48,37 @@ class HttpConnection(asyncio.Protocol):
         self.closed = False
         self.transport: asyncio.Transport
         self._loop = loop
-        self._exchange: ReplyReceiver | None = None
+        self._receiver: ResponseReceiver | None = None
         self._writable: asyncio.Future[None] | None = None
         self._writing_paused = False
-        self._reset()
+        self._reset_parser()
 
-    def _reset(self) -> None:
+    def _reset_parser(self) -> None:
         self._parser = HttpResponseParser(self)
-        self._pieces: list[bytes] = []
+        self._chunks: list[bytes] = []
         self._status = 0
         self._headers: dict[str, str] = {}
-        self._head_size = 0
-        self._in_head = True
+        self._header_bytes = 0
+        self._in_headers = True
 
     # --- what the user calls --------------------------------------------------------------------
 
     @property
-    def busy(self) -> bool:
-        return self._exchange is not None
+    def is_busy(self) -> bool:
+        return self._receiver is not None
 
-    def begin(self, exchange: ReplyReceiver, head: bytes) -> None:
-        """Send the headers of a request, and its body if ``head`` includes it. ``exchange``
+    def start_request(self, receiver: ResponseReceiver, data: bytes) -> None:
+        """Send the headers of a request, and its body if ``data`` includes it. ``receiver``
         receives the response.
 
         Raises ConnectionResetError if the connection is closed.
         """
-        assert self._exchange is None, "one request at a time"
+        assert self._receiver is None, "one request at a time"
         if self.closed:
             raise ConnectionResetError("connection is closed")
-        self._reset()
-        self._exchange = exchange
-        self.transport.write(head)
+        self._reset_parser()
+        self._receiver = receiver
+        self.transport.write(data)
 
     async def write(self, *parts: bytes) -> None:
         """Send a part of the request's body, and wait if too many bytes are unsent.
@@ -93,7 +93,7 @@ class HttpConnection(asyncio.Protocol):
             await asyncio.shield(self._writable)
 
     def abort(self) -> None:
-        """Close the connection immediately. If a response is incomplete, ``lost`` is called."""
+        """Close the connection immediately. If a response is incomplete, ``on_error`` is called."""
         self.closed = True
         self.transport.abort()
 
@@ -101,55 +101,57 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        self.transport.set_write_buffer_limits(_WRITE_AHEAD)
+        self.transport.set_write_buffer_limits(_MAX_WRITE_BUFFER_BYTES)
 
     def data_received(self, data: bytes) -> None:
-        if self._exchange is None:
+        if self._receiver is None:
             # Nothing was requested, so this could be mistaken for the response to the next request.
             self.abort()
             return
         try:
             self._parser.feed_data(data)
-            self._hand_over()
-            if self._in_head:
-                self._head_size += len(data)
-                if self._head_size > MAX_HEAD:
-                    raise HttpClientError(f"the response headers are larger than {MAX_HEAD} bytes")
+            self._deliver_body_chunks()
+            if self._in_headers:
+                self._header_bytes += len(data)
+                if self._header_bytes > MAX_HEADER_BYTES:
+                    raise HttpClientError(
+                        f"the response headers are larger than {MAX_HEADER_BYTES} bytes"
+                    )
         except HttpParserUpgrade:
-            self._fail(HttpClientError("unexpected protocol upgrade in the response"))
+            self._abort_with_error(HttpClientError("unexpected protocol upgrade in the response"))
         except HttpParserError as error:
             # The parser replaces exceptions from these callbacks with its own.
             cause = error.__context__
-            known = cause if isinstance(cause, OSError) else None
-            self._fail(known or HttpClientError(f"malformed HTTP response: {error}"))
-            if cause is not None and known is None:
+            os_error = cause if isinstance(cause, OSError) else None
+            self._abort_with_error(os_error or HttpClientError(f"malformed HTTP response: {error}"))
+            if cause is not None and os_error is None:
                 raise cause from None  # a bug in the exchange, not an error of the server
         except HttpClientError as error:
-            self._fail(error)
+            self._abort_with_error(error)
 
     def eof_received(self) -> bool:
         self.closed = True
         # asyncio calls `connection_lost` next, which would report this response as lost.
-        if self._ends_with_connection():
-            self._finish()
+        if self._is_body_close_delimited():
+            self._finish_response()
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.closed = True
         # Wake up callers that wait in `write`. Their next call reports that the connection is
         # closed.
-        self._release()
+        self._wake_writers()
         error = exc if isinstance(exc, OSError) else None
-        self._tell_lost(error or ConnectionResetError("connection closed by the other side"))
+        self._notify_error(error or ConnectionResetError("connection closed by the other side"))
 
     def pause_writing(self) -> None:
         self._writing_paused = True
 
     def resume_writing(self) -> None:
         self._writing_paused = False
-        self._release()
+        self._wake_writers()
 
-    def _release(self) -> None:
+    def _wake_writers(self) -> None:
         waiter, self._writable = self._writable, None
         if waiter is not None and not waiter.done():
             waiter.set_result(None)
@@ -157,70 +159,70 @@ class HttpConnection(asyncio.Protocol):
     # --- the parser's calls ---------------------------------------------------------------------
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        if not self._in_head:
+        if not self._in_headers:
             return  # a trailer of a chunked body, which is not used
         key = name.decode("latin-1").lower()
         text = value.decode("latin-1").strip(" \t")
-        known = self._headers.get(key)
-        self._headers[key] = text if known is None else f"{known}, {text}"
+        previous = self._headers.get(key)
+        self._headers[key] = text if previous is None else f"{previous}, {text}"
 
     def on_headers_complete(self) -> None:
         status = self._parser.get_status_code()
         if status < 200:
             return  # an interim response, which the final one follows
-        if self._exchange is None:
+        if self._receiver is None:
             raise HttpClientError("received a response without a request")
         self._status = status
-        self._in_head = False
-        self._exchange.head(status, self._headers)
+        self._in_headers = False
+        self._receiver.on_headers(status, self._headers)
 
     def on_body(self, body: bytes) -> None:
-        self._pieces.append(body)
+        self._chunks.append(body)
 
     def on_message_complete(self) -> None:
-        self._hand_over()
-        if self._in_head:
+        self._deliver_body_chunks()
+        if self._in_headers:
             # An interim response (100, 103) is complete. Its headers do not apply to the final one.
             self._headers = {}
             return
         if not self._parser.should_keep_alive():
             self.closed = True
-        self._finish()
+        self._finish_response()
 
-    def _hand_over(self) -> None:
+    def _deliver_body_chunks(self) -> None:
         """Pass all data from one read of the socket to the exchange at once. etcd sends a chunk for
         every message, and decoding is faster with many messages at a time."""
-        pieces = self._pieces
-        if pieces:
-            self._pieces = []
-            if self._exchange is not None:
-                self._exchange.data(pieces[0] if len(pieces) == 1 else b"".join(pieces))
+        chunks = self._chunks
+        if chunks:
+            self._chunks = []
+            if self._receiver is not None:
+                self._receiver.on_data(chunks[0] if len(chunks) == 1 else b"".join(chunks))
 
     # --- ends -----------------------------------------------------------------------------------
 
-    def _ends_with_connection(self) -> bool:
+    def _is_body_close_delimited(self) -> bool:
         """Whether the response's body ends when the connection is closed, because it has neither a
         length nor chunks (RFC 9112, section 6.3)."""
-        fields = self._headers
-        framed = "content-length" in fields or "transfer-encoding" in fields
-        return not (self._in_head or framed or self._status in _BODILESS)
+        headers = self._headers
+        framed = "content-length" in headers or "transfer-encoding" in headers
+        return not (self._in_headers or framed or self._status in _NO_BODY_STATUSES)
 
-    def _finish(self) -> None:
-        exchange, self._exchange = self._exchange, None
-        if exchange is not None:
-            exchange.done()
+    def _finish_response(self) -> None:
+        receiver, self._receiver = self._receiver, None
+        if receiver is not None:
+            receiver.on_complete()
 
-    def _fail(self, error: OSError) -> None:
+    def _abort_with_error(self, error: OSError) -> None:
         self.abort()
-        self._tell_lost(error)
+        self._notify_error(error)
 
-    def _tell_lost(self, error: OSError) -> None:
-        exchange, self._exchange = self._exchange, None
-        if exchange is not None:
-            exchange.lost(error)
+    def _notify_error(self, error: OSError) -> None:
+        receiver, self._receiver = self._receiver, None
+        if receiver is not None:
+            receiver.on_error(error)
 
 
-def request_head(
+def encode_request_headers(
     method: str, url: URL, path: str, headers: Iterable[tuple[str, str]], length: int | None
 ) -> bytes:
     """Return the encoded headers of a request. ``length`` is the length of the body in bytes, or

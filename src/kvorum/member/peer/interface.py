@@ -1,6 +1,6 @@
 """The contract between a member and the transport for its raft messages.
 
-The member calls `Transport`, and the transport calls `Host`, both only on the event loop.
+The member calls `Transport`, and the transport calls `TransportHost`, both only on the event loop.
 `rafthttp` has the transport of real clusters. Simulations and tests have their own.
 """
 
@@ -26,7 +26,7 @@ class OutgoingSnapshot(NamedTuple):
     """The size of the file, which is exactly the total size of ``chunks``."""
     chunks: AsyncIterator[bytes]
     """The content of the file, in pieces."""
-    image: bool = False
+    raw: bool = False
     """Whether the file is one of Kvorum's LMDB databases, and not in bbolt's format."""
 
 
@@ -37,7 +37,7 @@ class Transport(Protocol):
 
     def send(self, messages: Sequence[Message]) -> None:
         """Send messages to other members. Messages to unknown members are dropped. A MsgSnap is
-        sent with the database from `Host.open_snapshot`."""
+        sent with the database from `TransportHost.open_snapshot`."""
 
     def add_peer(self, member: MemberID, urls: Iterable[str]) -> None:
         """Start to exchange messages with a member. If it is already a peer, it keeps its URLs."""
@@ -56,7 +56,7 @@ class Transport(Protocol):
         """Stop exchanging messages with all members. Queued messages are dropped."""
 
 
-class Host(Protocol):
+class TransportHost(Protocol):
     """The member, as seen by its transport."""
 
     def receive(self, message: Message) -> None:
@@ -76,7 +76,7 @@ class Host(Protocol):
         database cannot be used or stored.
         """
 
-    async def receive_index(self, message: Message, index: Path) -> None:
+    async def receive_key_index(self, message: Message, index: Path) -> None:
         """Receive the key index of a database that follows, in the same way as
         `receive_snapshot`."""
 
@@ -85,13 +85,15 @@ class Host(Protocol):
         ``tmp*``."""
 
     def open_snapshot(
-        self, message: Message, *, image: bool = False
+        self, message: Message, *, raw: bool = False
     ) -> AbstractAsyncContextManager[OutgoingSnapshot]:
-        """Return the database for a MsgSnap that raft wants to send. With ``image``, the receiver
+        """Return the database for a MsgSnap that raft wants to send. With ``raw``, the receiver
         can use Kvorum's own file, so that no bbolt file has to be created. Any exception means that
         the snapshot has failed."""
 
-    def open_index(self, message: Message) -> AbstractAsyncContextManager[OutgoingSnapshot | None]:
+    def open_key_index(
+        self, message: Message
+    ) -> AbstractAsyncContextManager[OutgoingSnapshot | None]:
         """Return the key index to send before Kvorum's own file, or None if there is none yet.
         Without it, the receiver has to read the whole database. Open it before the database: the
         index may lack some of the latest keys, but must not be ahead of the database."""
@@ -119,13 +121,13 @@ class Host(Protocol):
         stop."""
 
 
-class RemovedMember(Exception):
+class RemovedMemberError(Exception):
     """Raised when the sender of a message was removed from the cluster."""
 
 
-class WrongMember(Exception):
+class WrongRecipientError(Exception):
     """Raised when a message is addressed to another member."""
 
 
-MakeTransport = Callable[[Host], Transport]
+TransportFactory = Callable[[TransportHost], Transport]
 """Creates the transport of a member."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.member.peer.framing import UINT64, FrameDecoder, checked_size
+from kvorum.member.peer.framing import UINT64, FrameDecoder, check_frame_size
 from kvorum.member.raft import codec
 from kvorum.member.raft.types import Message, MsgType
 
@@ -17,11 +17,11 @@ LINK_HEARTBEAT: Final = b"\x00\x00\x00\x00\x00\x00\x00\x02\x08\x08"
 """The length 2, then a message with these two bytes: field 1, the type, is 8. All other fields are
 0."""
 
-_HEAD: Final = 8
+_LENGTH_PREFIX_BYTES: Final = 8
 """The size of the length that precedes a message."""
 
 
-def encode_framed(message: Message) -> bytes:
+def encode_framed_message(message: Message) -> bytes:
     data = codec.encode_message(message)
     return UINT64.pack(len(data)) + data
 
@@ -34,24 +34,24 @@ class MessageEncoder:
         """Append the message and its length to ``out``, and return their total size."""
         data = codec.encode_message(message)
         out += (UINT64.pack(len(data)), data)
-        return _HEAD + len(data)
+        return _LENGTH_PREFIX_BYTES + len(data)
 
 
 class MessageDecoder(FrameDecoder):
     """Decodes a ``message`` stream."""
 
-    def _read(self, buf: bytes, found: list[Message]) -> int:
+    def _decode_messages(self, buf: bytes, messages: list[Message]) -> int:
         pos, size = 0, len(buf)
-        while size - pos >= _HEAD:
-            length = checked_size(UINT64.unpack_from(buf, pos)[0], self._limit)
-            end = pos + _HEAD + length
+        while size - pos >= _LENGTH_PREFIX_BYTES:
+            length = check_frame_size(UINT64.unpack_from(buf, pos)[0], self._limit)
+            end = pos + _LENGTH_PREFIX_BYTES + length
             if end > size:
-                self._need = end - pos
+                self._needed_bytes = end - pos
                 return pos
-            message = codec.decode_message(buf, pos + _HEAD, end)
+            message = codec.decode_message(buf, pos + _LENGTH_PREFIX_BYTES, end)
             # Link heartbeats have neither a sender nor a receiver.
             if message.type is not MsgType.HEARTBEAT or message.from_ or message.to:
-                found.append(message)
+                messages.append(message)
             pos = end
-        self._need = _HEAD
+        self._needed_bytes = _LENGTH_PREFIX_BYTES
         return pos

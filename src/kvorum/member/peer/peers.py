@@ -1,5 +1,5 @@
 """The connections to another member. A `Peer` belongs to the cluster's configuration as this member
-knows it, and a `Remote` does not."""
+knows it, and a `UnknownPeer` does not."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from collections.abc import Iterable
 
 from kvorum.common.h2.server.http import ResponseWriter
 from kvorum.common.types import MemberID
-from kvorum.member.peer.context import VOTES, Contact, Context
+from kvorum.member.peer.context import VOTE_MSGS, PeerState, TransportContext
 from kvorum.member.peer.handshake import StreamKind
 from kvorum.member.peer.pipeline import Pipeline
 from kvorum.member.peer.prober import Prober
-from kvorum.member.peer.reverse import PeerDialer, ReverseCaller, ReverseDialer
+from kvorum.member.peer.reverse import DialerSelector, ReverseDialer, ReverseDialResponder
 from kvorum.member.peer.snapshot_sender import SnapshotSender
 from kvorum.member.peer.stream_reader import StreamReader
 from kvorum.member.peer.stream_writer import StreamWriter
@@ -23,25 +23,27 @@ class Peer:
     single posts (`Pipeline`) while there is no stream. Each snapshot is sent in a separate
     request."""
 
-    def __init__(self, ctx: Context, member: MemberID, urls: Iterable[str]) -> None:
+    def __init__(self, ctx: TransportContext, member: MemberID, urls: Iterable[str]) -> None:
         """Raises ValueError for an invalid URL, or if there is none."""
         self._ctx = ctx
-        self.contact = contact = Contact(ctx, member, urls)
-        ctx.lg.info("starting remote peer", remote_peer_id=contact.name)
-        self._pipeline = Pipeline(ctx, contact)
-        self._appends = StreamWriter(ctx, contact, StreamKind.MSGAPP)
-        self._others = StreamWriter(ctx, contact, StreamKind.MESSAGE)
-        self.reverse = ReverseDialer(self._can_ask, self._ask_to_dial)
-        self._dialer = dialer = PeerDialer(ctx.http.dialer, self.reverse)
-        self._snapshots = SnapshotSender(ctx, contact, dialer)
-        self._caller = ReverseCaller(ctx, contact)
-        contact.on_unreachable = self._caller.call
-        self._readers = [StreamReader(ctx, contact, kind, dialer) for kind in StreamKind]
-        self._prober = Prober(ctx, contact, dialer.reset)
-        contact.status.in_touch = self._in_touch
-        ctx.lg.info("started remote peer", remote_peer_id=contact.name)
+        self.state = peer_state = PeerState(ctx, member, urls)
+        ctx.lg.info("starting remote peer", remote_peer_id=peer_state.id_hex)
+        self._pipeline = Pipeline(ctx, peer_state)
+        self._msgapp_writer = StreamWriter(ctx, peer_state, StreamKind.MSGAPP)
+        self._message_writer = StreamWriter(ctx, peer_state, StreamKind.MESSAGE)
+        self.reverse_dialer = ReverseDialer(
+            self._can_request_reverse_dial, self._request_reverse_dial
+        )
+        self._dialer = dialer = DialerSelector(ctx.http.dialer, self.reverse_dialer)
+        self._snapshot_sender = SnapshotSender(ctx, peer_state, dialer)
+        self._reverse_responder = ReverseDialResponder(ctx, peer_state)
+        peer_state.on_unreachable = self._reverse_responder.schedule_connect
+        self._readers = [StreamReader(ctx, peer_state, kind, dialer) for kind in StreamKind]
+        self._prober = Prober(ctx, peer_state, dialer.reset)
+        peer_state.status.has_working_stream = self._has_working_stream
+        ctx.lg.info("started remote peer", remote_peer_id=peer_state.id_hex)
 
-    def put(self, message: Message) -> None:
+    def enqueue(self, message: Message) -> None:
         """Queue a message for the next `flush`.
 
         Appends have a separate stream, so that heartbeats do not wait behind them. After a network
@@ -52,44 +54,48 @@ class Peer:
         """
         # A short frame on the msgapp stream does not contain its receiver: any member that reads it
         # considers itself the receiver.
-        assert message.to == self.contact.member, (message.to, self.contact.member)
+        assert message.to == self.state.member, (message.to, self.state.member)
         if message.type is MsgType.SNAP:
-            self._snapshots.send(message)
+            self._snapshot_sender.send(message)
             return
-        if message.type is MsgType.APP and self._appends.attached:
-            if not self._appends.put(message):
-                self._drop(message, StreamKind.MSGAPP.label)
+        if message.type is MsgType.APP and self._msgapp_writer.is_attached:
+            if not self._msgapp_writer.enqueue(message):
+                self._drop_message(message, StreamKind.MSGAPP.label)
         # As in etcd, appends use the stream of the other messages while their own is missing.
-        elif self._others.attached and not (message.type in VOTES and self._others.stuck):
-            if not self._others.put(message):
-                self._drop(message, StreamKind.MESSAGE.label)
-        elif not self._pipeline.put(message):
-            self._drop(message, "pipeline")
+        elif self._message_writer.is_attached and not (
+            message.type in VOTE_MSGS and self._message_writer.is_stalled
+        ):
+            if not self._message_writer.enqueue(message):
+                self._drop_message(message, StreamKind.MESSAGE.label)
+        elif not self._pipeline.enqueue(message):
+            self._drop_message(message, "pipeline")
 
     def flush(self) -> None:
         """Write the queued messages to the streams."""
         # Small and urgent messages, such as heartbeats, go first.
-        self._others.flush()
-        self._appends.flush()
+        self._message_writer.flush()
+        self._msgapp_writer.flush()
 
-    def attach(self, kind: StreamKind, answer: ResponseWriter) -> None:
-        """Send over a stream that the peer has opened, by writing to ``answer``. This shows that
+    def attach_stream(self, kind: StreamKind, response: ResponseWriter) -> None:
+        """Send over a stream that the peer has opened, by writing to ``response``. This shows that
         the peer is reachable, so the next attempt to connect to it does not have to wait."""
-        writer = self._appends if kind is StreamKind.MSGAPP else self._others
-        writer.attach(answer)
+        writer = self._msgapp_writer if kind is StreamKind.MSGAPP else self._message_writer
+        writer.attach(response)
         self._dialer.reset()
-        self.contact.attempts.worked()
+        self.state.backoff.reset()
 
-    def _can_ask(self) -> bool:
+    def _can_request_reverse_dial(self) -> bool:
         """Whether the peer can be asked to connect to this member. An etcd member would not
         understand the request."""
-        return self.contact.is_kvorum and self._others.attached
+        return self.state.is_kvorum and self._message_writer.is_attached
 
-    def _ask_to_dial(self) -> None:
-        self._others.put(Message(MsgType.UNREACHABLE, self.contact.member, self._ctx.us.local))
-        self._others.flush()
+    def _request_reverse_dial(self) -> None:
+        self._message_writer.enqueue(
+            Message(MsgType.UNREACHABLE, self.state.member, self._ctx.identity.member_id)
+        )
+        self._message_writer.flush()
 
-    def _in_touch(self) -> bool:
+    def _has_working_stream(self) -> bool:
         """Whether a stream with the peer works, whichever side opened it.
 
         If the peer crashes, the streams that it opened end immediately. Those that this member
@@ -97,76 +103,78 @@ class Peer:
         stream, they only count if data has arrived since then. Otherwise, proposals would be sent
         to a leader that is down.
         """
-        writers = (self._appends, self._others)
+        writers = (self._msgapp_writer, self._message_writer)
         lost_at = max(writer.lost_at for writer in writers)
-        return any(reader.heard_since(lost_at) for reader in self._readers) or any(
-            writer.attached and not writer.stuck for writer in writers
+        return any(reader.has_received_since(lost_at) for reader in self._readers) or any(
+            writer.is_attached and not writer.is_stalled for writer in writers
         )
 
-    def renew(self) -> None:
+    def reopen_stalled_streams(self) -> None:
         """Reopen stalled streams, because the peer has posted a vote, which it does when streams
         are stuck."""
-        self.contact.attempts.worked()
+        self.state.backoff.reset()
         for reader in self._readers:
-            reader.renew()
+            reader.reopen_if_idle()
 
-    def update(self, urls: Iterable[str]) -> None:
+    def update_urls(self, urls: Iterable[str]) -> None:
         """Replace the URLs. Raises ValueError for an invalid URL, or if there is none."""
-        self.contact.picker.update(urls)
+        self.state.picker.update(urls)
 
     def stop(self) -> None:
-        lg, name = self._ctx.lg, self.contact.name
+        lg, name = self._ctx.lg, self.state.id_hex
         lg.info("stopping remote peer", remote_peer_id=name)
-        self.contact.status.stop()
+        self.state.status.stop()
         self._prober.stop()
         for reader in self._readers:
             reader.stop()
-        self._appends.stop()
-        self._others.stop()
-        self._snapshots.stop()
-        self._caller.stop()
+        self._msgapp_writer.stop()
+        self._message_writer.stop()
+        self._snapshot_sender.stop()
+        self._reverse_responder.stop()
         self._pipeline.stop()
         lg.info("stopped remote peer", remote_peer_id=name)
 
-    def _drop(self, message: Message, where: str) -> None:
-        self.contact.send_failures.value += 1
-        self._ctx.report_unreachable(self.contact.member)
-        _log_drop(self._ctx, self.contact, message, remote_peer_name=where)
+    def _drop_message(self, message: Message, channel: str) -> None:
+        self.state.send_failures.value += 1
+        self._ctx.report_unreachable(self.state.member)
+        _log_dropped_message(self._ctx, self.state, message, remote_peer_name=channel)
 
 
-class Remote:
+class UnknownPeer:
     """A member that has sent messages but is not in the configuration. It only receives responses.
 
     A member that lacks the latest log entries does not know yet which member joined last. It may
     have to respond to this member, which may already be the leader.
     """
 
-    def __init__(self, ctx: Context, member: MemberID, urls: Iterable[str]) -> None:
+    def __init__(self, ctx: TransportContext, member: MemberID, urls: Iterable[str]) -> None:
         """Raises ValueError for an invalid URL, or if there is none."""
         self._ctx = ctx
-        self.contact = Contact(ctx, member, urls)
-        self._pipeline = Pipeline(ctx, self.contact)
+        self.state = PeerState(ctx, member, urls)
+        self._pipeline = Pipeline(ctx, self.state)
 
-    def put(self, message: Message) -> None:
+    def enqueue(self, message: Message) -> None:
         # Snapshots are not sent to such a member, but raft must be informed of the result.
         if message.type is MsgType.SNAP:
             self._ctx.loop.call_soon(self._ctx.host.report_snapshot, message.to, False)
-        elif not self._pipeline.put(message):
-            self.contact.send_failures.value += 1
-            _log_drop(self._ctx, self.contact, message)
+        elif not self._pipeline.enqueue(message):
+            self.state.send_failures.value += 1
+            _log_dropped_message(self._ctx, self.state, message)
 
     def stop(self) -> None:
-        self.contact.status.stop()
+        self.state.status.stop()
         self._pipeline.stop()
 
 
-def _log_drop(ctx: Context, contact: Contact, message: Message, **more: str) -> None:
+def _log_dropped_message(
+    ctx: TransportContext, peer_state: PeerState, message: Message, **fields: str
+) -> None:
     ctx.lg.warn(
         "dropped internal Raft message since sending buffer is full",
         message_type=str(message.type),
-        local_member_id=ctx.local_name,
+        local_member_id=ctx.local_id_hex,
         **{"from": f"{message.from_:x}"},
-        remote_peer_id=contact.name,
-        **more,
-        remote_peer_active=contact.status.active,
+        remote_peer_id=peer_state.id_hex,
+        **fields,
+        remote_peer_active=peer_state.status.is_active,
     )

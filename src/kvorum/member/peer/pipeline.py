@@ -6,18 +6,18 @@ import asyncio
 from collections import deque
 from typing import Final
 
-from kvorum.member.peer.context import VOTES, Contact, Context
-from kvorum.member.peer.posting import PostError, check_posted
+from kvorum.member.peer.context import VOTE_MSGS, PeerState, TransportContext
+from kvorum.member.peer.posting import PostRejectedError, check_post_response
 from kvorum.member.raft.codec import encode_message
 from kvorum.member.raft.types import Message
 
-QUEUE: Final = 64
+MAX_QUEUED_MESSAGES: Final = 64
 """Maximum number of waiting messages, as in etcd."""
-WORKERS: Final = 4
+MAX_WORKERS: Final = 4
 """Maximum number of parallel requests, as in etcd. Messages may arrive out of order, which raft
 allows."""
 
-PATH: Final = "/raft"
+PIPELINE_PATH: Final = "/raft"
 
 
 class Pipeline:
@@ -29,21 +29,21 @@ class Pipeline:
     always posted, because they are rare, and an election waits for them.
     """
 
-    def __init__(self, ctx: Context, contact: Contact) -> None:
+    def __init__(self, ctx: TransportContext, peer_state: PeerState) -> None:
         self._ctx = ctx
-        self._contact = contact
+        self._peer_state = peer_state
         self._queue: deque[Message] = deque()
         self._workers: set[asyncio.Task[None]] = set()
-        self._lg = ctx.lg.bind(local_member_id=ctx.local_name, remote_peer_id=contact.name)
+        self._lg = ctx.lg.bind(local_member_id=ctx.local_id_hex, remote_peer_id=peer_state.id_hex)
         self._lg.info("started HTTP pipelining with remote peer")
 
-    def put(self, message: Message) -> bool:
+    def enqueue(self, message: Message) -> bool:
         """Post a message as soon as a worker is free. Return False if the queue is full."""
-        if len(self._queue) >= QUEUE:
+        if len(self._queue) >= MAX_QUEUED_MESSAGES:
             return False
         self._queue.append(message)
-        if len(self._workers) < WORKERS:
-            self._workers.add(self._ctx.spawn(self._work()))
+        if len(self._workers) < MAX_WORKERS:
+            self._workers.add(self._ctx.spawn_task(self._run_worker()))
         return True
 
     def stop(self) -> None:
@@ -52,40 +52,40 @@ class Pipeline:
             worker.cancel()
         self._lg.info("stopped HTTP pipelining with remote peer")
 
-    async def _work(self) -> None:
+    async def _run_worker(self) -> None:
         try:
             while self._queue:
                 message = self._queue.popleft()
-                attempts = self._contact.attempts
-                if message.type in VOTES or attempts.is_listening or attempts.begin():
-                    await self._post(message)
+                backoff = self._peer_state.backoff
+                if message.type in VOTE_MSGS or backoff.is_listening or backoff.try_start_attempt():
+                    await self._post_message(message)
                 else:
-                    self._lose()
+                    self._report_send_failure()
         finally:
             # Remove the worker here, and not in a callback when the task ends. Otherwise, a message
             # that arrives in between would wait for a worker that has already finished.
             self._workers.discard(asyncio.current_task())
 
-    async def _post(self, message: Message) -> None:
-        ctx, contact = self._ctx, self._contact
-        url = contact.picker.pick()
+    async def _post_message(self, message: Message) -> None:
+        ctx, peer_state = self._ctx, self._peer_state
+        url = peer_state.picker.pick()
         body = encode_message(message)
-        headers = {"Content-Type": "application/protobuf", **ctx.us.request_headers()}
+        headers = {"Content-Type": "application/protobuf", **ctx.identity.build_request_headers()}
         try:
-            reply = await ctx.http.request(
-                "POST", str(url), PATH, headers=headers, body=body, timeout=ctx.timing.post
+            response = await ctx.http.request(
+                "POST", str(url), PIPELINE_PATH, headers=headers, body=body, timeout=ctx.timing.post
             )
-            check_posted(ctx, contact, reply, f"{url}{PATH}")
-        except (OSError, PostError) as error:
-            contact.picker.unreachable(url)
-            contact.attempts.failed()
-            contact.status.deactivate("write", "pipeline", str(error) or type(error).__name__)
-            self._lose()
+            check_post_response(ctx, peer_state, response, f"{url}{PIPELINE_PATH}")
+        except (OSError, PostRejectedError) as error:
+            peer_state.picker.mark_unreachable(url)
+            peer_state.backoff.record_failure()
+            peer_state.status.deactivate("write", "pipeline", str(error) or type(error).__name__)
+            self._report_send_failure()
             return
-        contact.attempts.worked()
-        contact.status.activate()
-        contact.sent.value += len(body)
+        peer_state.backoff.reset()
+        peer_state.status.activate()
+        peer_state.sent_bytes.value += len(body)
 
-    def _lose(self) -> None:
-        self._contact.send_failures.value += 1
-        self._ctx.report_unreachable(self._contact.member)
+    def _report_send_failure(self) -> None:
+        self._peer_state.send_failures.value += 1
+        self._ctx.report_unreachable(self._peer_state.member)

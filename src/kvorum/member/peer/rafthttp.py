@@ -10,13 +10,13 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from kvorum.common.log import Logger, get_logger
-from kvorum.common.telemetry import Telemetry
+from kvorum.common.telemetry import MemberMetrics
 from kvorum.common.types import MemberID
-from kvorum.member.peer.context import Context, Timing
-from kvorum.member.peer.handshake import Identity
+from kvorum.member.peer.context import TransportContext, TransportTiming
+from kvorum.member.peer.handshake import LocalIdentity
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.peer.interface import Host
-from kvorum.member.peer.peers import Peer, Remote
+from kvorum.member.peer.interface import TransportHost
+from kvorum.member.peer.peers import Peer, UnknownPeer
 from kvorum.member.raft.types import NONE, Message, MsgType
 
 MAX_REMOTES: Final = 64
@@ -25,7 +25,7 @@ responses. Beyond that, the oldest is forgotten, because anyone who knows the cl
 to be such a member."""
 
 
-class Rafthttp:
+class RaftHttpTransport:
     """Implements `Transport` over HTTP/1.1. Create it on a running event loop.
 
     ``urls`` are this member's peer URLs, as advertised to other members. ``http`` is used for posts
@@ -34,31 +34,31 @@ class Rafthttp:
 
     def __init__(
         self,
-        host: Host,
+        host: TransportHost,
         *,
-        local: MemberID,
+        local_id: MemberID,
         cluster_id: int,
         urls: Iterable[str],
         http: HttpClient,
-        telemetry: Telemetry,
-        timing: Timing | None = None,
+        telemetry: MemberMetrics,
+        timing: TransportTiming | None = None,
         logger: Logger | None = None,
     ) -> None:
         # Id 0 is not a member: a message from 0 to 0 is a link heartbeat.
-        assert 0 < local < 1 << 64, local
-        self.ctx = Context(
+        assert 0 < local_id < 1 << 64, local_id
+        self.ctx = TransportContext(
             host,
-            Identity(local, cluster_id, tuple(urls), history=host.history_id),
+            LocalIdentity(local_id, cluster_id, tuple(urls), history=host.history_id),
             http,
             telemetry.peer,
             telemetry.transfer,
             telemetry.snap,
-            timing=timing or Timing(),
+            timing=timing or TransportTiming(),
             lg=logger or get_logger(__name__),
         )
-        self._lg = self.ctx.lg.bind(local_member_id=self.ctx.local_name)
+        self._lg = self.ctx.lg.bind(local_member_id=self.ctx.local_id_hex)
         self.peers: dict[MemberID, Peer] = {}
-        self.remotes: dict[MemberID, Remote] = {}
+        self.remotes: dict[MemberID, UnknownPeer] = {}
         """Members outside the configuration, none of which is in ``peers``. This member itself is
         in neither."""
         self.closed = False
@@ -69,29 +69,29 @@ class Rafthttp:
         """Send messages as described in `Transport.send`. All messages for one stream are written
         at once."""
         if self.closed:
-            self._lose(messages)
+            self._discard_messages(messages)
             return
         for message in messages:
             target = self.peers.get(message.to) or self.remotes.get(message.to)
             if target is not None:
-                target.put(message)
+                target.enqueue(message)
             elif message.to != NONE:
-                self._ignore(message)
+                self._discard_for_unknown_target(message)
         for peer in self.peers.values():
             peer.flush()
         # All followers have received the entries. Keeping their encoded form any longer would waste
         # memory.
-        self.ctx.runs.forget()
+        self.ctx.entry_cache.clear()
 
-    def _lose(self, messages: Sequence[Message]) -> None:
+    def _discard_messages(self, messages: Sequence[Message]) -> None:
         """Drop messages. A MsgSnap is reported as failed, because raft does not send any entries to
         its receiver until the result is known."""
         for message in messages:
             if message.type is MsgType.SNAP:
                 self.ctx.loop.call_soon(self.ctx.host.report_snapshot, message.to, False)
 
-    def _ignore(self, message: Message) -> None:
-        self._lose((message,))
+    def _discard_for_unknown_target(self, message: Message) -> None:
+        self._discard_messages((message,))
         self.ctx.lg.debug(
             "ignored message send request; unknown remote peer target",
             type=str(message.type),
@@ -103,15 +103,15 @@ class Rafthttp:
     def add_peer(self, member: MemberID, urls: Iterable[str]) -> None:
         """Start to exchange messages with a member. Raises ValueError for an invalid URL, or if
         there is none."""
-        if self.closed or member in self.peers or member == self.ctx.us.local:
+        if self.closed or member in self.peers or member == self.ctx.identity.member_id:
             return
         urls = list(urls)
         # Created before the remote is removed, because an invalid URL raises an exception here, and
         # the remote must then remain.
         peer = Peer(self.ctx, member, urls)
-        self._drop_remote(member)
+        self._remove_remote(member)
         self.peers[member] = peer
-        self._lg.info("added remote peer", remote_peer_id=peer.contact.name, remote_peer_urls=urls)
+        self._lg.info("added remote peer", remote_peer_id=peer.state.id_hex, remote_peer_urls=urls)
 
     def update_peer(self, member: MemberID, urls: Iterable[str]) -> None:
         """Replace the URLs of a peer. Raises ValueError for an invalid URL, or if there is none."""
@@ -119,15 +119,15 @@ class Rafthttp:
         if peer is None:
             return
         urls = list(urls)
-        peer.update(urls)
+        peer.update_urls(urls)
         self._lg.info(
             "updated remote peer",
-            updated_remote_peer_id=peer.contact.name,
+            updated_remote_peer_id=peer.state.id_hex,
             updated_remote_peer_urls=urls,
         )
 
     def remove_peer(self, member: MemberID) -> None:
-        self._drop_remote(member)
+        self._remove_remote(member)
         peer = self.peers.pop(member, None)
         name = f"{member:x}"
         if peer is None:
@@ -142,19 +142,21 @@ class Rafthttp:
 
         Raises ValueError for an invalid URL, or if there is none.
         """
-        known = member in self.peers or member in self.remotes or member == self.ctx.us.local
-        if self.closed or known:
+        exists = (
+            member in self.peers or member in self.remotes or member == self.ctx.identity.member_id
+        )
+        if self.closed or exists:
             return
         urls = list(urls)
-        remote = Remote(self.ctx, member, urls)
+        remote = UnknownPeer(self.ctx, member, urls)
         if len(self.remotes) >= MAX_REMOTES:
-            self._drop_remote(next(iter(self.remotes)))
+            self._remove_remote(next(iter(self.remotes)))
         self.remotes[member] = remote
         assert len(self.remotes) <= MAX_REMOTES, (len(self.remotes), MAX_REMOTES)
-        name = remote.contact.name
+        name = remote.state.id_hex
         self._lg.info("added new remote peer", remote_peer_id=name, remote_peer_urls=urls)
 
-    def _drop_remote(self, member: MemberID) -> None:
+    def _remove_remote(self, member: MemberID) -> None:
         remote = self.remotes.pop(member, None)
         if remote is not None:
             remote.stop()
@@ -163,7 +165,7 @@ class Rafthttp:
 
     def active_since(self, member: MemberID) -> float | None:
         peer = self.peers.get(member)
-        return None if peer is None else peer.contact.status.since
+        return None if peer is None else peer.state.status.active_since
 
     async def close(self) -> None:
         """Stop exchanging messages with all members. Streams that peers have opened here are ended

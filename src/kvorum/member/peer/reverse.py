@@ -6,7 +6,7 @@ messages nor send it a database. If member A cannot connect to member B, B conne
 
 1. A writes a MsgUnreachable to the stream that B has opened. Members otherwise send this type only
    to themselves, so earlier Kvorum releases ignore it. It is never sent to etcd members.
-2. B connects to A at `PATH`, with the same headers as for a stream, and requests an upgrade.
+2. B connects to A at `REVERSE_PATH`, with the same headers as for a stream, and requests an upgrade.
 3. A responds with 101. From then on, A is the client on this connection: B serves it as if A had
    connected to B's peer port.
 """
@@ -18,16 +18,16 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final, TypeVar, cast
 
-from kvorum.common.h2.server.http import BodySource, ResponseWriter
+from kvorum.common.h2.server.http import RequestBodyStream, ResponseWriter
 from kvorum.common.net.dialer import Dialer
 from kvorum.common.net.urls import URL
-from kvorum.member.peer.context import Contact, Context
+from kvorum.member.peer.context import PeerState, TransportContext
 from kvorum.member.peer.errors import HttpClientError
-from kvorum.member.peer.http_connection import MAX_HEAD, request_head
+from kvorum.member.peer.http_connection import MAX_HEADER_BYTES, encode_request_headers
 
-PATH: Final = "/raft/reverse/"
+REVERSE_PATH: Final = "/raft/reverse/"
 """Followed by the id of the member that connects, as in the path of a stream."""
-PROTOCOL: Final = "kvorum-reverse"
+UPGRADE_PROTOCOL: Final = "kvorum-reverse"
 """The value of the ``Upgrade`` header."""
 
 P = TypeVar("P", bound=asyncio.BaseProtocol)
@@ -36,106 +36,112 @@ P = TypeVar("P", bound=asyncio.BaseProtocol)
 class ReverseDialer(Dialer):
     """Connects to a peer by asking it to open the connection.
 
-    ``can_ask`` returns whether the peer can be asked now, and ``ask`` sends the request.
+    ``can_request_dial`` returns whether the peer can be asked now, and ``request_dial`` sends the request.
     """
 
-    def __init__(self, can_ask: Callable[[], bool], ask: Callable[[], None]) -> None:
+    def __init__(
+        self, can_request_dial: Callable[[], bool], request_dial: Callable[[], None]
+    ) -> None:
         super().__init__()
-        self.can_ask = can_ask
-        self._ask = ask
-        self._waiting: deque[asyncio.Future[tuple[BodySource, ResponseWriter]]] = deque()
+        self.can_request_dial = can_request_dial
+        self._request_dial = request_dial
+        self._waiters: deque[asyncio.Future[tuple[RequestBodyStream, ResponseWriter]]] = deque()
 
-    async def connect(self, url: URL, make: Callable[[], P]) -> P:
+    async def connect(self, url: URL, protocol_factory: Callable[[], P]) -> P:
         """Return a protocol that is connected to the peer, like `Dialer.connect`. The caller has to
         set a timeout, because the peer may never connect. Raises OSError."""
         del url  # there is only one peer
-        wanted = asyncio.get_running_loop().create_future()
-        self._waiting.append(wanted)
+        waiter = asyncio.get_running_loop().create_future()
+        self._waiters.append(waiter)
         try:
-            if not self.can_ask():
+            if not self.can_request_dial():
                 raise HttpClientError(
                     "the peer has no open stream on which it could be asked to connect"
                 )
-            self._ask()
-            source, answer = await wanted
+            self._request_dial()
+            source, writer = await waiter
         except BaseException:
-            if wanted in self._waiting:
-                self._waiting.remove(wanted)
-            elif not wanted.cancelled():
-                wanted.result()[1].abort()  # the connection arrived just as the caller gave up
+            if waiter in self._waiters:
+                self._waiters.remove(waiter)
+            elif not waiter.cancelled():
+                waiter.result()[1].abort()  # the connection arrived just as the caller gave up
             raise
-        protocol = make()
-        _Turned(source, answer, protocol)
+        protocol = protocol_factory()
+        _ReverseTransport(source, writer, protocol)
         return protocol
 
     @property
-    def wanted(self) -> bool:
+    def has_waiters(self) -> bool:
         """Whether a caller waits for a connection."""
-        return bool(self._waiting)
+        return bool(self._waiters)
 
-    def offer(self, source: BodySource, answer: ResponseWriter) -> None:
+    def accept_connection(self, source: RequestBodyStream, writer: ResponseWriter) -> None:
         """Accept a connection that the peer has opened. Its data comes from ``source``, and
-        ``answer`` writes to it."""
-        while self._waiting:
-            wanted = self._waiting.popleft()
-            if not wanted.done():
-                wanted.set_result((source, answer))
-                if self._waiting:
-                    self._ask()
+        ``writer`` writes to it."""
+        while self._waiters:
+            waiter = self._waiters.popleft()
+            if not waiter.done():
+                waiter.set_result((source, writer))
+                if self._waiters:
+                    self._request_dial()
                 return
-        answer.abort()
+        writer.abort()
 
 
-class PeerDialer:
+class DialerSelector:
     """Decides which side opens the next connection for requests to a peer: this member, unless its
     last attempt failed and the peer can connect instead."""
 
-    def __init__(self, usual: Dialer, reverse: ReverseDialer) -> None:
+    def __init__(self, direct: Dialer, reverse: ReverseDialer) -> None:
         self.reverse = reverse
-        self._usual = usual
-        self._broken = False
+        self._direct = direct
+        self._direct_failed = False
 
-    def choose(self) -> Dialer:
-        return self.reverse if self._broken and self.reverse.can_ask() else self._usual
+    def choose_dialer(self) -> Dialer:
+        return (
+            self.reverse
+            if self._direct_failed and self.reverse.can_request_dial()
+            else self._direct
+        )
 
-    def failed(self, dialer: Dialer) -> None:
+    def record_failure(self, dialer: Dialer) -> None:
         """Record that a connection of ``dialer`` failed or was lost."""
-        self._broken = dialer is not self.reverse
+        self._direct_failed = dialer is not self.reverse
 
     def reset(self) -> None:
         """Connect directly next time, because the peer has responded that way, or has just
         started."""
-        self._broken = False
+        self._direct_failed = False
 
 
-class _Turned(asyncio.Transport):
+class _ReverseTransport(asyncio.Transport):
     """The transport of a connection that this member's own server has accepted, for use by a client
     protocol. It supports only the methods that `HttpConnection` uses."""
 
     def __init__(
-        self, source: BodySource, answer: ResponseWriter, protocol: asyncio.BaseProtocol
+        self, source: RequestBodyStream, writer: ResponseWriter, protocol: asyncio.BaseProtocol
     ) -> None:
         super().__init__()
         assert isinstance(protocol, asyncio.Protocol)
         self._source = source
-        self._answer = answer
+        self._writer = writer
         self._protocol = protocol
-        self._most = 0
+        self._high_water = 0
         self._paused = False
-        self._lost = False
+        self._closed = False
         protocol.connection_made(self)
-        answer.on_writable = self._resume
-        answer.on_cancel = self._end
-        source.on_ready = self._read
+        writer.on_writable = self._on_writable
+        writer.on_cancel = self._on_connection_lost
+        source.on_ready = self._on_readable
         # Data may have arrived, or the peer may have disconnected, before the callbacks were set.
-        self._read()
+        self._on_readable()
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        self._most = high or 0
+        self._high_water = high or 0
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        self._answer.write(bytes(data))
-        if self._answer.backlog > self._most and not self._paused:
+        self._writer.write(bytes(data))
+        if self._writer.backlog > self._high_water and not self._paused:
             self._paused = True
             self._protocol.pause_writing()
 
@@ -143,123 +149,127 @@ class _Turned(asyncio.Transport):
         self.write(b"".join(parts))
 
     def abort(self) -> None:
-        self._answer.abort()
+        self._writer.abort()
         # As with other transports, the protocol is notified in a later turn of the event loop.
-        asyncio.get_running_loop().call_soon(self._end)
+        asyncio.get_running_loop().call_soon(self._on_connection_lost)
 
-    def _resume(self) -> None:
+    def _on_writable(self) -> None:
         if self._paused:
             self._paused = False
             self._protocol.resume_writing()
 
-    def _read(self) -> None:
+    def _on_readable(self) -> None:
         data = self._source.read()
-        if data and not self._lost:
+        if data and not self._closed:
             self._protocol.data_received(data)
-        if self._source.lost:
-            self._end()
+        if self._source.aborted:
+            self._on_connection_lost()
 
-    def _end(self) -> None:
-        if not self._lost:
-            self._lost = True
+    def _on_connection_lost(self) -> None:
+        if not self._closed:
+            self._closed = True
             self._protocol.connection_lost(None)
 
 
-class ReverseCaller:
+class ReverseDialResponder:
     """Connects to a peer that cannot connect to this member, one connection at a time.
     ``ctx.serve`` then serves the connection."""
 
-    def __init__(self, ctx: Context, contact: Contact) -> None:
+    def __init__(self, ctx: TransportContext, peer_state: PeerState) -> None:
         self._ctx = ctx
-        self._contact = contact
+        self._peer_state = peer_state
         self._task: asyncio.Task[None] | None = None
-        self._wanted = False
+        self._requested = False
 
-    def call(self) -> None:
+    def schedule_connect(self) -> None:
         """Connect to the peer. If a connection is already being opened, open another one after
         it."""
-        self._wanted = True
-        if self._ctx.serve is not None and (self._task is None or self._task.done()):
-            self._task = self._ctx.spawn(self._run())
+        self._requested = True
+        if self._ctx.serve_connection is not None and (self._task is None or self._task.done()):
+            self._task = self._ctx.spawn_task(self._run())
 
     def stop(self) -> None:
         if self._task is not None:
             self._task.cancel()
 
     async def _run(self) -> None:
-        while self._wanted:
-            self._wanted = False
-            await self._call()
+        while self._requested:
+            self._requested = False
+            await self._connect()
             # Limits the number of connections for a peer that keeps asking.
             await asyncio.sleep(self._ctx.timing.redial)
 
-    async def _call(self) -> None:
-        ctx, contact = self._ctx, self._contact
-        url = contact.picker.pick()
+    async def _connect(self) -> None:
+        ctx, peer_state = self._ctx, self._peer_state
+        url = peer_state.picker.pick()
         headers = {
-            **ctx.us.stream_headers(contact.member),
+            **ctx.identity.build_stream_headers(peer_state.member),
             "Connection": "Upgrade",
-            "Upgrade": PROTOCOL,
+            "Upgrade": UPGRADE_PROTOCOL,
         }
-        head = request_head("GET", url, f"{PATH}{ctx.local_name}", headers.items(), 0)
-        greeting = _Greeting(ctx, head)
+        request = encode_request_headers(
+            "GET", url, f"{REVERSE_PATH}{ctx.local_id_hex}", headers.items(), 0
+        )
+        upgrade = _UpgradeHandshake(ctx, request)
         try:
             async with asyncio.timeout(ctx.timing.dial):
-                await ctx.http.dialer.connect(url, lambda: greeting)
-                await greeting.over
+                await ctx.http.dialer.connect(url, lambda: upgrade)
+                await upgrade.upgraded
         except OSError as error:
-            greeting.abort()
-            contact.picker.unreachable(url)
+            upgrade.abort()
+            peer_state.picker.mark_unreachable(url)
             ctx.lg.warn(
                 "failed to connect to a peer that cannot connect to this member",
-                remote_peer_id=contact.name,
+                remote_peer_id=peer_state.id_hex,
                 error=str(error) or type(error).__name__,
             )
         else:
             ctx.lg.info(
                 "connected to a peer that cannot connect to this member",
-                remote_peer_id=contact.name,
+                remote_peer_id=peer_state.id_hex,
             )
 
 
-class _Greeting(asyncio.Protocol):
+class _UpgradeHandshake(asyncio.Protocol):
     """Requests the upgrade. Once the peer has accepted it, this member's server takes over the
-    connection, and ``over`` is done."""
+    connection, and ``upgraded`` is done."""
 
-    def __init__(self, ctx: Context, head: bytes) -> None:
-        self.over: asyncio.Future[None] = ctx.loop.create_future()
-        self._serve = ctx.serve
-        self._head = head
-        self._got = b""
+    def __init__(self, ctx: TransportContext, request: bytes) -> None:
+        self.upgraded: asyncio.Future[None] = ctx.loop.create_future()
+        self._serve = ctx.serve_connection
+        self._request = request
+        self._buffer = b""
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # Event loops have their own transports, which are not subclasses.
         self._transport = cast(asyncio.Transport, transport)
-        self._transport.write(self._head)
+        self._transport.write(self._request)
 
     def data_received(self, data: bytes) -> None:
-        self._got += data
-        head, end, rest = self._got.partition(b"\r\n\r\n")
-        if not end and len(head) <= MAX_HEAD:
+        self._buffer += data
+        headers, separator, rest = self._buffer.partition(b"\r\n\r\n")
+        if not separator and len(headers) <= MAX_HEADER_BYTES:
             return
-        if not head.startswith(b"HTTP/1.1 101 "):
-            self._fail(HttpClientError(f"unexpected response from the peer: {head[:80]!r}"))
-        elif not self.over.done():
+        if not headers.startswith(b"HTTP/1.1 101 "):
+            self._abort_with_error(
+                HttpClientError(f"unexpected response from the peer: {headers[:80]!r}")
+            )
+        elif not self.upgraded.done():
             assert self._serve is not None
             assert self._transport is not None
-            self.over.set_result(None)
+            self.upgraded.set_result(None)
             self._serve(self._transport, rest)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._fail(ConnectionResetError("connection closed by the other side"))
+        self._abort_with_error(ConnectionResetError("connection closed by the other side"))
 
     def abort(self) -> None:
         """Close the connection if the server has not taken it over."""
         if self._transport is not None:
             self._transport.abort()
 
-    def _fail(self, error: OSError) -> None:
-        if not self.over.done():
-            self.over.set_exception(error)
+    def _abort_with_error(self, error: OSError) -> None:
+        if not self.upgraded.done():
+            self.upgraded.set_exception(error)
             self.abort()

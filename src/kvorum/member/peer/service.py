@@ -10,7 +10,7 @@ from typing import Final
 
 from kvorum.common.h2.core import Limits
 from kvorum.common.h2.server import GrpcServer
-from kvorum.common.h2.server.chunks import chunks
+from kvorum.common.h2.server.chunks import iter_body_chunks
 from kvorum.common.h2.server.http import (
     PLAIN_TEXT,
     HttpHandler,
@@ -18,23 +18,23 @@ from kvorum.common.h2.server.http import (
     HttpResponse,
     HttpResult,
     ResponseWriter,
-    method_not_allowed,
-    not_found,
-    refuse_size,
+    method_not_allowed_response,
+    not_found_response,
     text_response,
+    too_large_response,
 )
 from kvorum.common.pb import raftpb
-from kvorum.common.pb.fields import count_fields, layout_of
+from kvorum.common.pb.fields import count_fields, get_message_layout
 from kvorum.common.types import MemberID
-from kvorum.member.backend.image import FORMAT
+from kvorum.member.backend.image import RAW_COPY_FORMAT
 from kvorum.member.peer import handshake, reverse
-from kvorum.member.peer.context import VOTES
-from kvorum.member.peer.handshake import CLUSTER_ID, SERVER_VERSION, StreamKind
-from kvorum.member.peer.interface import RemovedMember, WrongMember
+from kvorum.member.peer.context import VOTE_MSGS
+from kvorum.member.peer.handshake import CLUSTER_ID_HEADER, SERVER_VERSION_HEADER, StreamKind
+from kvorum.member.peer.interface import RemovedMemberError, WrongRecipientError
 from kvorum.member.peer.peers import Peer
-from kvorum.member.peer.rafthttp import Rafthttp
+from kvorum.member.peer.rafthttp import RaftHttpTransport
 from kvorum.member.peer.snapshot_receiver import SnapshotReceiver
-from kvorum.member.peer.snapshot_sender import IMAGE_PATH, INDEX_PATH
+from kvorum.member.peer.snapshot_sender import INDEX_PATH, RAW_DB_PATH
 from kvorum.member.raft.codec import decode_message
 from kvorum.member.raft.errors import DecodeError
 from kvorum.member.raft.types import LOCAL_MSGS, MsgType
@@ -47,23 +47,23 @@ PEER_LIMITS: Final = Limits(
     write_stall_timeout=5.0,
     handshake_timeout=10.0,
     # Fewer than for client listeners, so that clients cannot block other members.
-    spare_files=50,
+    reserved_fds=50,
 )
 """For the peer listener. Like etcd, it closes connections that are idle for 5 s."""
 
 MAX_FIELDS: Final = 200_000
 """Maximum number of fields in a posted message. A megabyte of small entries has half as many."""
-MAX_OTHER_BODY: Final = 128 << 10
+MAX_NON_RAFT_BODY_BYTES: Final = 128 << 10
 """Maximum bytes in the body of a request that is neither a Raft message nor a snapshot. Such
 bodies are JSON or protobuf, which grow many times larger when they are parsed. That blocks the
 event loop, and the memory budget does not count the sidecar's copies."""
 
-_PIPELINE: Final = "/raft"
-_STREAMS: Final = "/raft/stream/"
-_SNAPSHOT: Final = "/raft/snapshot"
-_UPLOADS: Final = (_SNAPSHOT, IMAGE_PATH, INDEX_PATH)
-_PROBING: Final = "/raft/probing"
-_REFUSAL_MESSAGES: Final = {
+_PIPELINE_PATH: Final = "/raft"
+_STREAM_PREFIX: Final = "/raft/stream/"
+_SNAPSHOT_PATH: Final = "/raft/snapshot"
+_UPLOAD_PATHS: Final = (_SNAPSHOT_PATH, RAW_DB_PATH, INDEX_PATH)
+_PROBE_PATH: Final = "/raft/probing"
+_REJECTION_LOG_MESSAGES: Final = {
     handshake.INCOMPATIBLE_VERSION: "failed version compatibility check",
     handshake.CLUSTER_ID_MISMATCH: "request cluster ID mismatch",
     handshake.HISTORY_MISMATCH: "rejected a member with another history",
@@ -74,36 +74,42 @@ page could use DNS rebinding to propose entries, or to read those that a leader 
 
 
 def _has_too_many_fields(message: bytes) -> bool:
-    return count_fields(layout_of(raftpb.Message.DESCRIPTOR), message, MAX_FIELDS) > MAX_FIELDS
+    return (
+        count_fields(get_message_layout(raftpb.Message.DESCRIPTOR), message, MAX_FIELDS)
+        > MAX_FIELDS
+    )
 
 
-def wants_body_stream(request: HttpRequest) -> bool:
+def should_stream_body(request: HttpRequest) -> bool:
     """Whether the listener should provide a request's body in pieces, as ``request.source``. This
     is the case for databases, which are too large for memory."""
-    return request.path in _UPLOADS and request.method == "POST"
+    return request.path in _UPLOAD_PATHS and request.method == "POST"
 
 
-def takes_upgrade(request: HttpRequest) -> bool:
+def is_reverse_dial_upgrade(request: HttpRequest) -> bool:
     """Whether the listener should hand over a connection, because a peer that this member cannot
     connect to has opened it for this member's requests."""
-    return request.path.startswith(reverse.PATH) and request.header("upgrade") == reverse.PROTOCOL
+    return (
+        request.path.startswith(reverse.REVERSE_PATH)
+        and request.header("upgrade") == reverse.UPGRADE_PROTOCOL
+    )
 
 
-class PeerService:
+class PeerHttpHandler:
     """The HTTP handler of the peer port. `handle` serves the transport's own paths, and those added
-    with `mount`. The listener should use `PEER_LIMITS`, `wants_body_stream` and `takes_upgrade`."""
+    with `mount`. The listener should use `PEER_LIMITS`, `should_stream_body` and `is_reverse_dial_upgrade`."""
 
-    def __init__(self, transport: Rafthttp) -> None:
+    def __init__(self, transport: RaftHttpTransport) -> None:
         self._transport = transport
         self._ctx = transport.ctx
-        self._lg = self._ctx.lg.bind(local_member_id=self._ctx.local_name)
+        self._lg = self._ctx.lg.bind(local_member_id=self._ctx.local_id_hex)
         self._receiver = SnapshotReceiver(self._ctx)
         self._routes: dict[str, HttpHandler] = {
-            _PIPELINE: self._post,
-            **dict.fromkeys(_UPLOADS, self._snapshot),
-            _PROBING: self._probe,
-            _STREAMS: self._stream,
-            reverse.PATH: self._reverse,
+            _PIPELINE_PATH: self._handle_pipeline_post,
+            **dict.fromkeys(_UPLOAD_PATHS, self._handle_snapshot),
+            _PROBE_PATH: self._handle_probe,
+            _STREAM_PREFIX: self._handle_stream,
+            reverse.REVERSE_PATH: self._handle_reverse_dial,
         }
         """The handlers by path. A path that ends with a slash also matches all paths below it."""
 
@@ -112,79 +118,82 @@ class PeerService:
         assert path not in self._routes, f"{path} already has a handler"
         self._routes[path] = handler
 
-    def serve_by(self, listener: GrpcServer) -> None:
+    def set_reverse_dial_listener(self, listener: GrpcServer) -> None:
         """Have ``listener`` also serve the connections that this member opens for a peer's
         requests."""
-        self._ctx.serve = listener.adopt
+        self._ctx.serve_connection = listener.adopt_connection
 
     def handle(self, request: HttpRequest) -> HttpResult:
         """Handle any request on the peer port."""
         if any(name in _BROWSER_HEADERS for name, _ in request.headers):
             return text_response(403, "the peer port is for other members, not for browsers")
-        if len(request.body) > MAX_OTHER_BODY and request.path not in (_PIPELINE, *_UPLOADS):
-            return refuse_size(request)
-        handler = self._routes.get(request.path) or self._above(request.path)
-        return not_found() if handler is None else handler(request)
+        if len(request.body) > MAX_NON_RAFT_BODY_BYTES and request.path not in (
+            _PIPELINE_PATH,
+            *_UPLOAD_PATHS,
+        ):
+            return too_large_response(request)
+        handler = self._routes.get(request.path) or self._find_prefix_handler(request.path)
+        return not_found_response() if handler is None else handler(request)
 
-    def _above(self, path: str) -> HttpHandler | None:
+    def _find_prefix_handler(self, path: str) -> HttpHandler | None:
         """Return the handler of the nearest path above that ends with a slash."""
-        folders = (route for route in self._routes if route.endswith("/"))
-        return next((self._routes[one] for one in folders if path.startswith(one)), None)
+        prefixes = (route for route in self._routes if route.endswith("/"))
+        return next((self._routes[prefix] for prefix in prefixes if path.startswith(prefix)), None)
 
     # --- for all requests -----------------------------------------------------------------------
 
-    def _with_cluster_id(self, response: HttpResponse) -> HttpResponse:
-        response.headers.append((CLUSTER_ID, self._ctx.us.cluster_text))
+    def _add_cluster_id_header(self, response: HttpResponse) -> HttpResponse:
+        response.headers.append((CLUSTER_ID_HEADER, self._ctx.identity.cluster_id_hex))
         return response
 
-    def _check(self, headers: Mapping[str, str]) -> HttpResponse | None:
+    def _check_compatibility(self, headers: Mapping[str, str]) -> HttpResponse | None:
         """Return the 412 response for an incompatible sender, or None if it is compatible."""
-        us = self._ctx.us
-        refusal = handshake.check_compatibility(us, headers)
-        if refusal is None:
+        identity = self._ctx.identity
+        rejection = handshake.check_compatibility(identity, headers)
+        if rejection is None:
             return None
-        if refusal.text == handshake.HISTORY_MISMATCH:
-            self._meet(headers)  # this member may be the one that has to stop
+        if rejection.text == handshake.HISTORY_MISMATCH:
+            self._register_sender(headers)  # this member may be the one that has to stop
         self._lg.warn(
-            _REFUSAL_MESSAGES[refusal.text],
-            local_member_cluster_id=us.cluster_text,
-            local_member_server_version=us.version,
-            local_member_server_minimum_cluster_version=us.min_cluster,
+            _REJECTION_LOG_MESSAGES[rejection.text],
+            local_member_cluster_id=identity.cluster_id_hex,
+            local_member_server_version=identity.version,
+            local_member_server_minimum_cluster_version=identity.min_cluster_version,
             remote_peer_server_name=headers.get("x-server-from", ""),
             remote_peer_server_version=headers.get("x-server-version", ""),
             remote_peer_server_minimum_cluster_version=headers.get("x-min-cluster-version", ""),
             remote_peer_cluster_id=headers.get("x-etcd-cluster-id", ""),
-            error=refusal.reason,
+            error=rejection.reason,
         )
-        return text_response(412, refusal.text)
+        return text_response(412, rejection.text)
 
-    def _meet(self, headers: Mapping[str, str]) -> None:
+    def _register_sender(self, headers: Mapping[str, str]) -> None:
         """Report the sender, and remember it if it is not a peer, so that raft can respond."""
-        found = handshake.sender_of(headers)
-        if found is None or self._ctx.host.is_removed(found[0]):
+        sender = handshake.parse_sender(headers)
+        if sender is None or self._ctx.host.is_removed(sender[0]):
             return
         try:
-            self._transport.add_remote(*found)
+            self._transport.add_remote(*sender)
         except ValueError as error:
             self._ctx.lg.warn(
-                "ignored malformed peer URLs", remote_peer_id=f"{found[0]:x}", error=error
+                "ignored malformed peer URLs", remote_peer_id=f"{sender[0]:x}", error=error
             )
             return
-        self._ctx.host.report_sender(*found)
+        self._ctx.host.report_sender(*sender)
 
     # --- one message ----------------------------------------------------------------------------
 
-    def _post(self, request: HttpRequest) -> HttpResponse:
+    def _handle_pipeline_post(self, request: HttpRequest) -> HttpResponse:
         if request.method != "POST":
-            return method_not_allowed("POST")
+            return method_not_allowed_response("POST")
         headers = dict(request.headers)
-        refusal = self._check(headers)
-        if refusal is not None:
-            return self._with_cluster_id(refusal)
-        self._meet(headers)
-        return self._with_cluster_id(self._take(request))
+        rejection = self._check_compatibility(headers)
+        if rejection is not None:
+            return self._add_cluster_id_header(rejection)
+        self._register_sender(headers)
+        return self._add_cluster_id_header(self._deliver_posted_message(request))
 
-    def _take(self, request: HttpRequest) -> HttpResponse:
+    def _deliver_posted_message(self, request: HttpRequest) -> HttpResponse:
         """Pass the posted message to the host."""
         ctx = self._ctx
         try:
@@ -205,11 +214,11 @@ class PeerService:
             return HttpResponse(204)
         # Votes are posted when streams are stuck, so this member's streams to that peer may be
         # stuck, too.
-        if message.type in VOTES and (peer := self._transport.peers.get(message.from_)):
-            peer.renew()
+        if message.type in VOTE_MSGS and (peer := self._transport.peers.get(message.from_)):
+            peer.reopen_stalled_streams()
         try:
             ctx.host.receive(message)
-        except (RemovedMember, WrongMember) as error:
+        except (RemovedMemberError, WrongRecipientError) as error:
             self._lg.warn(
                 "failed to process Raft message", error=str(error) or type(error).__name__
             )
@@ -222,144 +231,152 @@ class PeerService:
 
     # --- snapshots ------------------------------------------------------------------------------
 
-    def _snapshot(self, request: HttpRequest) -> HttpResult:
+    def _handle_snapshot(self, request: HttpRequest) -> HttpResult:
         if request.method != "POST":
-            self._receiver.refused()
-            return method_not_allowed("POST")
+            self._receiver.count_failure()
+            return method_not_allowed_response("POST")
         headers = dict(request.headers)
-        refusal = self._check(headers)
-        if refusal is not None:
-            self._receiver.refused()
-            return self._with_cluster_id(refusal)
-        image = request.path != _SNAPSHOT
-        if image and headers.get(handshake.IMAGES.lower()) != FORMAT:
-            self._receiver.refused()
-            return self._with_cluster_id(text_response(400, "incompatible database file format"))
-        self._meet(headers)
-        return self._receive(request, image)
+        rejection = self._check_compatibility(headers)
+        if rejection is not None:
+            self._receiver.count_failure()
+            return self._add_cluster_id_header(rejection)
+        raw = request.path != _SNAPSHOT_PATH
+        if raw and headers.get(handshake.DB_FORMAT_HEADER.lower()) != RAW_COPY_FORMAT:
+            self._receiver.count_failure()
+            return self._add_cluster_id_header(
+                text_response(400, "incompatible database file format")
+            )
+        self._register_sender(headers)
+        return self._receive_snapshot(request, raw)
 
-    async def _receive(self, request: HttpRequest, image: bool) -> HttpResponse:
-        source = request.source
-        pieces = _whole(request.body) if source is None else chunks(source)
-        index = request.path == INDEX_PATH
-        return self._with_cluster_id(
-            await self._receiver.receive(pieces, request.peer, image=image, index=index)
+    async def _receive_snapshot(self, request: HttpRequest, raw: bool) -> HttpResponse:
+        source = request.body_stream
+        body = _iter_single_chunk(request.body) if source is None else iter_body_chunks(source)
+        is_index = request.path == INDEX_PATH
+        return self._add_cluster_id_header(
+            await self._receiver.receive(body, request.peer, raw=raw, is_index=is_index)
         )
 
     # --- streams --------------------------------------------------------------------------------
 
-    def _stream(self, request: HttpRequest) -> HttpResponse:
+    def _handle_stream(self, request: HttpRequest) -> HttpResponse:
         if request.method != "GET":
-            return method_not_allowed("GET")
+            return method_not_allowed_response("GET")
         headers = dict(request.headers)
-        response = self._check(headers) or self._open(request, headers)
-        response.headers.append((SERVER_VERSION, self._ctx.us.version))
-        return self._with_cluster_id(response)
+        response = self._check_compatibility(headers) or self._open_stream(request, headers)
+        response.headers.append((SERVER_VERSION_HEADER, self._ctx.identity.version))
+        return self._add_cluster_id_header(response)
 
-    def _open(self, request: HttpRequest, headers: Mapping[str, str]) -> HttpResponse:
+    def _open_stream(self, request: HttpRequest, headers: Mapping[str, str]) -> HttpResponse:
         """Open the stream that a peer requests, or reject the request."""
         # For example, ``/raft/stream/msgapp/1f``: member 1f requests the stream of appends.
-        folder, _, last = request.path.rpartition("/")
-        kind = _KINDS.get(folder)
+        prefix, _, id_hex = request.path.rpartition("/")
+        kind = _STREAM_KINDS_BY_PATH.get(prefix)
         if kind is None:
             return text_response(404, "invalid path")
-        peer = self._find_peer(last, headers)
+        peer = self._find_peer(id_hex, headers)
         if isinstance(peer, HttpResponse):
             return peer
-        member = peer.contact.member
-        format = headers.get(handshake.IMAGES.lower(), "")
+        member = peer.state.member
+        db_format = headers.get(handshake.DB_FORMAT_HEADER.lower(), "")
 
-        def begin(answer: ResponseWriter) -> None:
-            request.on_left = partial(_left, answer)
-            self._attach(member, kind, format, answer)
+        def on_stream_start(writer: ResponseWriter) -> None:
+            request.on_half_close = partial(_on_peer_disconnect, writer)
+            self._attach_stream(member, kind, db_format, writer)
 
-        return HttpResponse(200, begin)
+        return HttpResponse(200, on_stream_start)
 
-    def _find_peer(self, last: str, headers: Mapping[str, str]) -> Peer | HttpResponse:
+    def _find_peer(self, id_hex: str, headers: Mapping[str, str]) -> Peer | HttpResponse:
         """Return the peer whose id is the last part of a path, or the error response. The checks
         are in etcd's order."""
-        sender = handshake.parse_id(last)
+        sender = handshake.parse_member_id(id_hex)
         if sender is None:
-            self._reject("failed to parse path into ID", path=last)
+            self._log_stream_rejection("failed to parse path into ID", path=id_hex)
             return text_response(404, "invalid from")
-        name = {"remote_peer_id_from": f"{sender:x}"}
+        sender_fields = {"remote_peer_id_from": f"{sender:x}"}
         if self._ctx.host.is_removed(sender):
-            self._reject("rejected stream from remote peer because it was removed", **name)
+            self._log_stream_rejection(
+                "rejected stream from remote peer because it was removed", **sender_fields
+            )
             return text_response(410, "removed member")
         peer = self._transport.peers.get(sender)
-        cluster = {"cluster_id": self._ctx.us.cluster_text}
+        cluster_fields = {"cluster_id": self._ctx.identity.cluster_id_hex}
         if peer is None:
             # The peer may have joined recently: this member's log does not contain it yet, but raft
             # has to respond to it.
-            self._meet({**headers, "x-server-from": last})
-            self._reject("failed to find remote peer in cluster", **name, **cluster)
+            self._register_sender({**headers, "x-server-from": id_hex})
+            self._log_stream_rejection(
+                "failed to find remote peer in cluster", **sender_fields, **cluster_fields
+            )
             return text_response(404, "error sender not found")
         receiver = headers.get("x-raft-to", "")
-        if receiver != self._ctx.local_name:
-            self._reject(
+        if receiver != self._ctx.local_id_hex:
+            self._log_stream_rejection(
                 "ignored streaming request; ID mismatch",
                 remote_peer_id_header=receiver,
-                **name,
-                **cluster,
+                **sender_fields,
+                **cluster_fields,
             )
             return text_response(412, "to field mismatch")
-        self._meet({**headers, "x-server-from": last})  # its URLs may have changed
+        self._register_sender({**headers, "x-server-from": id_hex})  # its URLs may have changed
         return peer
 
-    def _attach(
-        self, sender: MemberID, kind: StreamKind, format: str, answer: ResponseWriter
+    def _attach_stream(
+        self, sender: MemberID, kind: StreamKind, db_format: str, writer: ResponseWriter
     ) -> None:
         peer = self._transport.peers.get(sender)
         # The peer was removed after the checks.
         if peer is None:
-            answer.end()
+            writer.end()
         else:
-            peer.contact.is_kvorum = bool(format)
-            peer.contact.takes_images = format == FORMAT
-            peer.attach(kind, answer)
+            peer.state.is_kvorum = bool(db_format)
+            peer.state.accepts_raw_db = db_format == RAW_COPY_FORMAT
+            peer.attach_stream(kind, writer)
 
-    def _reject(self, text: str, **fields: str) -> None:
-        self._lg.warn(text, remote_peer_id_stream_handler=self._ctx.local_name, **fields)
+    def _log_stream_rejection(self, text: str, **fields: str) -> None:
+        self._lg.warn(text, remote_peer_id_stream_handler=self._ctx.local_id_hex, **fields)
 
-    def _reverse(self, request: HttpRequest) -> HttpResponse:
+    def _handle_reverse_dial(self, request: HttpRequest) -> HttpResponse:
         """Accept a connection that a peer has opened for this member's requests."""
         headers = dict(request.headers)
-        refusal = self._check(headers)
-        if refusal is not None:
-            return self._with_cluster_id(refusal)
-        peer = self._find_peer(request.path.removeprefix(reverse.PATH), headers)
+        rejection = self._check_compatibility(headers)
+        if rejection is not None:
+            return self._add_cluster_id_header(rejection)
+        peer = self._find_peer(request.path.removeprefix(reverse.REVERSE_PATH), headers)
         if isinstance(peer, HttpResponse):
             return peer
-        source = request.source
-        if source is None or not peer.reverse.wanted:
+        source = request.body_stream
+        if source is None or not peer.reverse_dialer.has_waiters:
             return text_response(409, "this connection was not requested")
         return HttpResponse(
-            101, partial(peer.reverse.offer, source), [("Upgrade", reverse.PROTOCOL)]
+            101,
+            partial(peer.reverse_dialer.accept_connection, source),
+            [("Upgrade", reverse.UPGRADE_PROTOCOL)],
         )
 
     # --- probing --------------------------------------------------------------------------------
 
-    def _probe(self, request: HttpRequest) -> HttpResponse:
+    def _handle_probe(self, request: HttpRequest) -> HttpResponse:
         """Respond to a peer's `Prober` with this member's time."""
         del request
         # Go's timestamps have nanoseconds, which datetime does not support.
-        seconds, nanos = divmod(self._ctx.wall(), 1_000_000_000)
-        clock = datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%S")
-        body = json.dumps({"OK": True, "Now": f"{clock}.{nanos:09d}Z"}, separators=(",", ":"))
+        seconds, nanos = divmod(self._ctx.time_ns(), 1_000_000_000)
+        timestamp = datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%S")
+        body = json.dumps({"OK": True, "Now": f"{timestamp}.{nanos:09d}Z"}, separators=(",", ":"))
         return HttpResponse(200, body.encode() + b"\n", [("Content-Type", PLAIN_TEXT)])
 
 
-_KINDS: Final = {f"{_STREAMS}{kind.value}": kind for kind in StreamKind}
+_STREAM_KINDS_BY_PATH: Final = {f"{_STREAM_PREFIX}{kind.value}": kind for kind in StreamKind}
 
 
-def _left(answer: ResponseWriter) -> None:
+def _on_peer_disconnect(writer: ResponseWriter) -> None:
     """End a stream whose reader has closed its sending side, which peers do only when they stop.
     Otherwise, this would be noticed only when the next heartbeat fails, and messages would be lost
     until then."""
-    if answer.on_cancel is not None:
-        answer.on_cancel()
-    answer.abort()
+    if writer.on_cancel is not None:
+        writer.on_cancel()
+    writer.abort()
 
 
-async def _whole(body: bytes) -> AsyncIterator[bytes]:
+async def _iter_single_chunk(body: bytes) -> AsyncIterator[bytes]:
     yield body

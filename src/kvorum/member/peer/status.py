@@ -20,50 +20,50 @@ class PeerStatus:
 
     def __init__(
         self,
-        local: MemberID,
+        local_id: MemberID,
         peer: MemberID,
         metrics: PeerMetrics,
         clock: Callable[[], float],
         lg: Logger,
     ) -> None:
-        self.since: float | None = None
+        self.active_since: float | None = None
         """Since when the peer has been active, in seconds of the loop's clock, or None while it is
         inactive."""
-        self.in_touch: Callable[[], bool] = lambda: False
+        self.has_working_stream: Callable[[], bool] = lambda: False
         """Whether there is a working stream in either direction."""
         self._peer = f"{peer:x}"
         self._clock = clock
         self._lg = lg
-        self._labels = (f"{local:x}", self._peer)
-        self._active = metrics.active.with_labels(*self._labels)
-        self._disconnected = metrics.disconnected.with_labels(*self._labels)
+        self._labels = (f"{local_id:x}", self._peer)
+        self._active_gauge = metrics.active.with_labels(*self._labels)
+        self._disconnect_counter = metrics.disconnected.with_labels(*self._labels)
 
     @property
-    def active(self) -> bool:
-        return self.since is not None
+    def is_active(self) -> bool:
+        return self.active_since is not None
 
     def activate(self) -> None:
-        if self.since is None:
-            self.since = self._clock()
-            self._active.value = 1
+        if self.active_since is None:
+            self.active_since = self._clock()
+            self._active_gauge.value = 1
             self._lg.info("peer became active", peer_id=self._peer)
 
     def deactivate(self, action: str, source: str, reason: object) -> None:
         """Record that ``action`` (dial, read, write, post) has failed on ``source``, a stream or
         the pipeline."""
         error = f"failed to {action} {self._peer} on {source} ({reason})"
-        if self.in_touch():
+        if self.has_working_stream():
             self._lg.debug(
                 "peer is still reachable over another connection", peer_id=self._peer, error=error
             )
             self.activate()
             return
-        if self.since is None:
+        if self.active_since is None:
             self._lg.debug("peer deactivated again", peer_id=self._peer, error=error)
             return
-        self.since = None
-        self._active.value = 0
-        self._disconnected.value += 1
+        self.active_since = None
+        self._active_gauge.value = 0
+        self._disconnect_counter.value += 1
         self._lg.warn(
             "peer became inactive (message send to peer failed)", peer_id=self._peer, error=error
         )
@@ -71,5 +71,5 @@ class PeerStatus:
     def stop(self) -> None:
         """End the connection from this side. The peer becomes inactive, but this does not count as
         a failure."""
-        self.since = None
-        self._active.value = 0
+        self.active_since = None
+        self._active_gauge.value = 0

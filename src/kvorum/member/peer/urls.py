@@ -8,7 +8,7 @@ from kvorum.common.net.urls import URL, parse_url
 
 
 class URLPicker:
-    """Picks the same URL until `unreachable` is called for it."""
+    """Picks the same URL until `mark_unreachable` is called for it."""
 
     def __init__(self, urls: Iterable[str]) -> None:
         """Raises ValueError for an invalid URL, or if there is none."""
@@ -25,7 +25,7 @@ class URLPicker:
     def pick(self) -> URL:
         return self.urls[self._picked]
 
-    def unreachable(self, url: URL) -> None:
+    def mark_unreachable(self, url: URL) -> None:
         """Switch to the next URL, unless another failed request has already done so, or the URLs
         were replaced."""
         if url == self.urls[self._picked]:

@@ -36,7 +36,7 @@ Differences from etcd's raft
 - The number of waiting reads is limited. If a configuration change makes the quorum smaller, reads
   that the new quorum has already confirmed are answered immediately.
 - A lease does not prevent members from voting for their own leader if it campaigns again
-  (``election.in_lease``).
+  (``election.is_in_leader_lease``).
 
 The modules, in reading order
 -----------------------------

@@ -13,7 +13,7 @@ from enum import IntEnum
 from typing import Final, TypeVar
 
 from kvorum.common.types import Index, MemberID, Term
-from kvorum.common.varints import LOW14, SHORT
+from kvorum.common.varints import SHORT_VARINTS, VARINT_PREFIXES
 from kvorum.member.raft.errors import DecodeError
 from kvorum.member.raft.types import (
     AnyConfChange,
@@ -31,7 +31,14 @@ from kvorum.member.raft.types import (
     Snapshot,
     SnapshotMetadata,
 )
-from kvorum.member.raft.wire import bytes_field, fields, read_uints, read_varint, uint_field, varint
+from kvorum.member.raft.wire import (
+    encode_bytes_field,
+    encode_uint_field,
+    encode_varint,
+    iter_fields,
+    read_repeated_uints,
+    read_varint,
+)
 
 _E = TypeVar("_E", bound=IntEnum)
 
@@ -41,10 +48,10 @@ _CHANGE_TYPES: Final = tuple(ConfChangeType)
 _TRANSITIONS: Final = tuple(ConfChangeTransition)
 
 
-def _enum_value(of: tuple[_E, ...], value: int) -> _E:
-    if value >= len(of):
-        raise DecodeError(f"{type(of[0]).__name__} has no value {value}")
-    return of[value]
+def _decode_enum(members: tuple[_E, ...], value: int) -> _E:
+    if value >= len(members):
+        raise DecodeError(f"{type(members[0]).__name__} has no value {value}")
+    return members[value]
 
 
 # --- entries: the hot part
@@ -58,16 +65,16 @@ def _enum_value(of: tuple[_E, ...], value: int) -> _E:
 # bytes of its varint. These two bytes come from a table, and the bytes around them from a cache.
 
 # Compiled code finds names in its own module faster than imported ones.
-_LOW14: Final = LOW14
+_LOW14: Final = VARINT_PREFIXES
 # The tag and length of an entry's data, by its length in bytes.
-_DATA_HEADS: Final = [b"\x22" + length for length in SHORT[: 1 << 12]]
+_DATA_PREFIXES: Final = [b"\x22" + length for length in SHORT_VARINTS[: 1 << 12]]
 
 # The maximum sizes of the caches below. Without a limit, peers could fill them with different keys.
-_MOST_HEADS: Final = 64
-_MOST_PARTS: Final = 256
+_MAX_CACHED_ENTRY_HEADERS: Final = 64
+_MAX_CACHED_MESSAGE_PARTS: Final = 256
 
 
-class _Heads(dict[tuple[int, int, int], tuple[bytes, bytes]]):
+class _EntryHeaderCache(dict[tuple[int, int, int], tuple[bytes, bytes]]):
     """The bytes that consecutive entries have in common, by (type, term, index >> 14).
 
     Each value contains the bytes before and after the two bytes with the lower index bits. Only a
@@ -76,14 +83,14 @@ class _Heads(dict[tuple[int, int, int], tuple[bytes, bytes]]):
 
     def __missing__(self, key: tuple[int, int, int]) -> tuple[bytes, bytes]:
         kind, term, high = key
-        if len(self) >= _MOST_HEADS:
+        if len(self) >= _MAX_CACHED_ENTRY_HEADERS:
             self.clear()
-        head = b"\x08" + varint(kind) + b"\x10" + varint(term) + b"\x18"
-        self[key] = value = (head, varint(high))
+        header = b"\x08" + encode_varint(kind) + b"\x10" + encode_varint(term) + b"\x18"
+        self[key] = value = (header, encode_varint(high))
         return value
 
 
-_heads: Final = _Heads()
+_entry_headers: Final = _EntryHeaderCache()
 
 
 def encode_entry(entry: Entry) -> bytes:
@@ -91,25 +98,29 @@ def encode_entry(entry: Entry) -> bytes:
     index = entry.index
     # An index below 2**14 has a varint of only one or two bytes.
     if index < 1 << 14:
-        head = b"\x08%c\x10%b\x18%b" % (entry.type, varint(entry.term), varint(index))
+        header = b"\x08%c\x10%b\x18%b" % (
+            entry.type,
+            encode_varint(entry.term),
+            encode_varint(index),
+        )
     else:
-        before, after = _heads[entry.type, entry.term, index >> 14]
-        head = before + _LOW14[index & 0x3FFF] + after
+        prefix, suffix = _entry_headers[entry.type, entry.term, index >> 14]
+        header = prefix + _LOW14[index & 0x3FFF] + suffix
     data = entry.data
     if not data:
-        return head
+        return header
     length = len(data)
     if length < 1 << 12:
-        return head + _DATA_HEADS[length] + data
-    return b"".join((head, b"\x22", varint(length), data))
+        return header + _DATA_PREFIXES[length] + data
+    return b"".join((header, b"\x22", encode_varint(length), data))
 
 
 def decode_entry(buf: bytes, start: int = 0, end: int | None = None) -> Entry:
     """Decode the entry in ``buf[start:end]``. Raises DecodeError."""
-    return _read_entry(buf, start, len(buf) if end is None else end)
+    return _parse_entry(buf, start, len(buf) if end is None else end)
 
 
-def decode_next_entry(buf: bytes, start: int, end: int, term: int, index: int) -> Entry:
+def decode_expected_entry(buf: bytes, start: int, end: int, term: int, index: int) -> Entry:
     """Decode the entry in ``buf[start:end]``, which is probably a normal entry of ``term`` and
     ``index``.
 
@@ -117,14 +128,14 @@ def decode_next_entry(buf: bytes, start: int, end: int, term: int, index: int) -
     Any other entry is parsed as in ``decode_entry``. Raises DecodeError.
     """
     if index < 1 << 14:
-        head = b"\x08\x00\x10%b\x18%b\x22" % (varint(term), varint(index))
+        header = b"\x08\x00\x10%b\x18%b\x22" % (encode_varint(term), encode_varint(index))
     else:
-        before, after = _heads[0, term, index >> 14]
-        head = before + _LOW14[index & 0x3FFF] + after + b"\x22"
+        prefix, suffix = _entry_headers[0, term, index >> 14]
+        header = prefix + _LOW14[index & 0x3FFF] + suffix + b"\x22"
     if start < end and buf[start] == 0x10:  # etcd 3.7 omits the type if it is 0
-        head = head[2:]
-    pos = start + len(head)
-    if pos + 1 < end and buf.startswith(head, start):
+        header = header[2:]
+    pos = start + len(header)
+    if pos + 1 < end and buf.startswith(header, start):
         length = buf[pos]
         pos += 1
         if length >= 0x80:
@@ -134,10 +145,10 @@ def decode_next_entry(buf: bytes, start: int, end: int, term: int, index: int) -
             pos += 1
         if pos + length == end:
             return Entry(term, index, EntryType.NORMAL, buf[pos:end])  # type: ignore[arg-type]
-    return _read_entry(buf, start, end)
+    return _parse_entry(buf, start, end)
 
 
-def _read_entry(buf: bytes, pos: int, end: int) -> Entry:
+def _parse_entry(buf: bytes, pos: int, end: int) -> Entry:
     kind = term = index = 0
     data = b""
     while pos < end:
@@ -149,7 +160,7 @@ def _read_entry(buf: bytes, pos: int, end: int) -> Entry:
             if pos > end:
                 raise DecodeError("truncated entry")
             data = buf[start:pos]
-        elif tag in _ENTRY_SCALARS:
+        elif tag in _ENTRY_VARINT_TAGS:
             # Type and term usually take one byte.
             value = buf[pos + 1] if pos + 1 < end else 0x80
             pos += 2
@@ -163,13 +174,13 @@ def _read_entry(buf: bytes, pos: int, end: int) -> Entry:
                 kind = value
         else:
             # An unknown field, which a later version of etcd may have added.
-            _, _, _, pos = next(fields(buf, pos, end))
+            _, _, _, pos = next(iter_fields(buf, pos, end))
     if kind >= len(_ENTRY_TYPES):
         raise DecodeError(f"EntryType has no value {kind}")
     return Entry(term, index, _ENTRY_TYPES[kind], data)  # type: ignore[arg-type]  # hot
 
 
-_ENTRY_SCALARS: Final = frozenset({0x08, 0x10, 0x18})
+_ENTRY_VARINT_TAGS: Final = frozenset({0x08, 0x10, 0x18})
 
 
 # --- states and snapshots
@@ -177,29 +188,29 @@ _ENTRY_SCALARS: Final = frozenset({0x08, 0x10, 0x18})
 
 def encode_hard_state(state: HardState) -> bytes:
     return b"\x08%b\x10%b\x18%b" % (
-        varint(state.term),
-        varint(state.vote),
-        varint(state.commit),
+        encode_varint(state.term),
+        encode_varint(state.vote),
+        encode_varint(state.commit),
     )
 
 
 def decode_hard_state(buf: bytes) -> HardState:
     """Decode a hard state. Raises DecodeError."""
-    found = {number: value for number, value, _, _ in fields(buf, 0, len(buf))}
-    return HardState(Term(found.get(1, 0)), MemberID(found.get(2, 0)), Index(found.get(3, 0)))
+    values = {number: value for number, value, _, _ in iter_fields(buf, 0, len(buf))}
+    return HardState(Term(values.get(1, 0)), MemberID(values.get(2, 0)), Index(values.get(3, 0)))
 
 
 def encode_conf_state(state: ConfState) -> bytes:
     out = [
-        uint_field(number, member)
-        for number, members in enumerate(_member_fields(state), 1)
+        encode_uint_field(number, member)
+        for number, members in enumerate(_get_member_lists(state), 1)
         for member in members
     ]
-    out.append(uint_field(5, state.auto_leave))
+    out.append(encode_uint_field(5, state.auto_leave))
     return b"".join(out)
 
 
-def _member_fields(state: ConfState) -> tuple[Sequence[MemberID], ...]:
+def _get_member_lists(state: ConfState) -> tuple[Sequence[MemberID], ...]:
     return state.voters, state.learners, state.voters_outgoing, state.learners_next
 
 
@@ -207,49 +218,51 @@ def decode_conf_state(buf: bytes) -> ConfState:
     """Decode the configuration in a snapshot. Raises DecodeError."""
     members: dict[int, list[MemberID]] = {1: [], 2: [], 3: [], 4: []}
     auto_leave = False
-    for number, value, start, end in fields(buf, 0, len(buf)):
+    for number, value, start, end in iter_fields(buf, 0, len(buf)):
         if number == 5:
             auto_leave = bool(value)
         elif number in members:
             # These fields are repeated, and each occurrence adds members.
-            members[number] += map(MemberID, read_uints(buf, value, start, end))
+            members[number] += map(MemberID, read_repeated_uints(buf, value, start, end))
     voters, learners, outgoing, learners_next = map(tuple, members.values())
     return ConfState(voters, learners, outgoing, learners_next, auto_leave)
 
 
 def encode_snapshot(snapshot: Snapshot) -> bytes:
     meta = encode_snapshot_metadata(snapshot.metadata)
-    data = bytes_field(1, snapshot.data) if snapshot.data else b""
-    return data + bytes_field(2, meta)
+    data = encode_bytes_field(1, snapshot.data) if snapshot.data else b""
+    return data + encode_bytes_field(2, meta)
 
 
-def _by_number(buf: bytes) -> dict[int, tuple[int, bytes]]:
+def _parse_fields_by_number(buf: bytes) -> dict[int, tuple[int, bytes]]:
     """Return the value and content of each field; by default, 0 and b"".
 
     Repeated fields keep the last.
     """
-    found = {n: (value, buf[start:end]) for n, value, start, end in fields(buf, 0, len(buf))}
-    return defaultdict(lambda: (0, b""), found)
+    values = {n: (value, buf[start:end]) for n, value, start, end in iter_fields(buf, 0, len(buf))}
+    return defaultdict(lambda: (0, b""), values)
 
 
 def decode_snapshot(buf: bytes) -> Snapshot:
     """Decode a snapshot. Raises DecodeError."""
-    found = _by_number(buf)
-    return Snapshot(found[1][1], decode_snapshot_metadata(found[2][1]))
+    values = _parse_fields_by_number(buf)
+    return Snapshot(values[1][1], decode_snapshot_metadata(values[2][1]))
 
 
 def encode_snapshot_metadata(meta: SnapshotMetadata) -> bytes:
     return (
-        bytes_field(1, encode_conf_state(meta.conf_state))
-        + uint_field(2, meta.index)
-        + uint_field(3, meta.term)
+        encode_bytes_field(1, encode_conf_state(meta.conf_state))
+        + encode_uint_field(2, meta.index)
+        + encode_uint_field(3, meta.term)
     )
 
 
 def decode_snapshot_metadata(buf: bytes) -> SnapshotMetadata:
     """Decode the metadata of a snapshot. Raises DecodeError."""
-    found = _by_number(buf)
-    return SnapshotMetadata(decode_conf_state(found[1][1]), Index(found[2][0]), Term(found[3][0]))
+    values = _parse_fields_by_number(buf)
+    return SnapshotMetadata(
+        decode_conf_state(values[1][1]), Index(values[2][0]), Term(values[3][0])
+    )
 
 
 # --- configuration changes
@@ -265,12 +278,19 @@ def encode_conf_change(cc: AnyConfChange | None) -> tuple[EntryType, bytes]:
         return EntryType.CONF_CHANGE_V2, b""
     context = cc.context
     if isinstance(cc, ConfChange):
-        data = uint_field(1, cc.id) + uint_field(2, cc.type) + uint_field(3, cc.node_id)
-        return EntryType.CONF_CHANGE, data + bytes_field(4, context) if context else data
-    data = uint_field(1, cc.transition) + b"".join(
-        bytes_field(2, uint_field(1, one.type) + uint_field(2, one.node_id)) for one in cc.changes
+        data = (
+            encode_uint_field(1, cc.id)
+            + encode_uint_field(2, cc.type)
+            + encode_uint_field(3, cc.node_id)
+        )
+        return EntryType.CONF_CHANGE, data + encode_bytes_field(4, context) if context else data
+    data = encode_uint_field(1, cc.transition) + b"".join(
+        encode_bytes_field(
+            2, encode_uint_field(1, change.type) + encode_uint_field(2, change.node_id)
+        )
+        for change in cc.changes
     )
-    return EntryType.CONF_CHANGE_V2, data + bytes_field(3, context) if context else data
+    return EntryType.CONF_CHANGE_V2, data + encode_bytes_field(3, context) if context else data
 
 
 def decode_entry_conf_change(entry: Entry) -> AnyConfChange:
@@ -284,64 +304,64 @@ def decode_entry_conf_change(entry: Entry) -> AnyConfChange:
 
 def decode_conf_change(buf: bytes) -> ConfChange:
     """Decode a configuration change in the older format. Raises DecodeError."""
-    found = _by_number(buf)
-    kind = _enum_value(_CHANGE_TYPES, found[2][0])
-    return ConfChange(kind, MemberID(found[3][0]), found[4][1], found[1][0])
+    values = _parse_fields_by_number(buf)
+    kind = _decode_enum(_CHANGE_TYPES, values[2][0])
+    return ConfChange(kind, MemberID(values[3][0]), values[4][1], values[1][0])
 
 
 def decode_conf_change_v2(buf: bytes) -> ConfChangeV2:
     """Decode a configuration change. Raises DecodeError."""
     transition, context = 0, b""
     changes = []
-    for number, value, start, end in fields(buf, 0, len(buf)):
+    for number, value, start, end in iter_fields(buf, 0, len(buf)):
         if number == 1:
             transition = value
         elif number == 2:
-            changes.append(_decode_single(buf[start:end]))
+            changes.append(_decode_conf_change_single(buf[start:end]))
         elif number == 3:
             context = buf[start:end]
-    return ConfChangeV2(_enum_value(_TRANSITIONS, transition), tuple(changes), context)
+    return ConfChangeV2(_decode_enum(_TRANSITIONS, transition), tuple(changes), context)
 
 
-def _decode_single(buf: bytes) -> ConfChangeSingle:
-    found = _by_number(buf)
-    return ConfChangeSingle(_enum_value(_CHANGE_TYPES, found[1][0]), MemberID(found[2][0]))
+def _decode_conf_change_single(buf: bytes) -> ConfChangeSingle:
+    values = _parse_fields_by_number(buf)
+    return ConfChangeSingle(_decode_enum(_CHANGE_TYPES, values[1][0]), MemberID(values[2][0]))
 
 
 # --- messages
 
 
-class _MessageHeads(dict[tuple[int, int, int, int, int], bytes]):
+class _MessageHeaderCache(dict[tuple[int, int, int, int, int], bytes]):
     """The encoded first fields of messages, by (type, to, from, term, log_term).
 
     During normal operation, a cluster uses only about a dozen combinations.
     """
 
     def __missing__(self, key: tuple[int, int, int, int, int]) -> bytes:
-        if len(self) >= _MOST_PARTS:
+        if len(self) >= _MAX_CACHED_MESSAGE_PARTS:
             self.clear()
-        self[key] = value = b"\x08%b\x10%b\x18%b\x20%b\x28%b\x30" % tuple(map(varint, key))
+        self[key] = value = b"\x08%b\x10%b\x18%b\x20%b\x28%b\x30" % tuple(map(encode_varint, key))
         return value
 
 
-_message_heads: Final = _MessageHeads()
+_message_headers: Final = _MessageHeaderCache()
 
 
 def encode_message(m: Message) -> bytes:
     """Encode ``m`` as ``raftpb.Message``, to be sent to a peer."""
     out = [
-        _message_heads[m.type, m.to, m.from_, m.term, m.log_term],
-        varint(m.index),
+        _message_headers[m.type, m.to, m.from_, m.term, m.log_term],
+        encode_varint(m.index),
     ]
     for entry in m.entries:
         data = encode_entry(entry)
-        out += (b"\x3a", varint(len(data)), data)
-    out.append(b"\x40" + varint(m.commit))
+        out += (b"\x3a", encode_varint(len(data)), data)
+    out.append(b"\x40" + encode_varint(m.commit))
     if m.snapshot is not None:
-        out.append(bytes_field(9, encode_snapshot(m.snapshot)))
-    out.append(b"\x50%c\x58%b" % (m.reject, varint(m.reject_hint)))
+        out.append(encode_bytes_field(9, encode_snapshot(m.snapshot)))
+    out.append(b"\x50%c\x58%b" % (m.reject, encode_varint(m.reject_hint)))
     if m.context:
-        out.append(bytes_field(12, m.context))
+        out.append(encode_bytes_field(12, m.context))
     return b"".join(out)
 
 
@@ -356,10 +376,10 @@ _INT_FIELDS: Final = {
 _ID_FIELDS: Final = {0x10: "to", 0x18: "from_"}
 _TYPE_TAG: Final = 0x08
 _ENTRIES_TAG: Final = 0x3A
-_LONGEST_VARINT: Final = 10  # the longest varint, in bytes
+_MAX_VARINT_BYTES: Final = 10  # the longest varint, in bytes
 
 
-class _MemberIDs(dict[bytes, tuple[int, int]]):
+class _MemberIDCache(dict[bytes, tuple[int, int]]):
     """Decoded member IDs with the length of their varint, by the next ten bytes of the message.
 
     IDs are random, so their varints take nine or ten bytes. Decoding them would take as long as the
@@ -367,13 +387,13 @@ class _MemberIDs(dict[bytes, tuple[int, int]]):
     """
 
     def __missing__(self, key: bytes) -> tuple[int, int]:
-        if len(self) >= _MOST_PARTS:
+        if len(self) >= _MAX_CACHED_MESSAGE_PARTS:
             self.clear()
         self[key] = value = read_varint(key, 0, len(key))
         return value
 
 
-_member_ids: Final = _MemberIDs()
+_member_ids: Final = _MemberIDCache()
 
 
 def decode_message(buf: bytes, start: int = 0, end: int | None = None) -> Message:
@@ -393,22 +413,22 @@ def decode_message(buf: bytes, start: int = 0, end: int | None = None) -> Messag
             setattr(m, name, value)
         elif tag == _TYPE_TAG:
             value, pos = read_varint(buf, pos + 1, end)
-            m.type = _enum_value(_MSG_TYPES, value)
+            m.type = _decode_enum(_MSG_TYPES, value)
         elif tag in _ID_FIELDS:
             value, pos = _read_member_id(buf, pos + 1, end)
             setattr(m, _ID_FIELDS[tag], value)
         elif tag == _ENTRIES_TAG:
-            length, begin = read_varint(buf, pos + 1, end)
-            pos = begin + length
+            length, field_start = read_varint(buf, pos + 1, end)
+            pos = field_start + length
             if pos > end:
                 raise DecodeError("truncated message")
             # The next entry is expected to follow the previous one. The first one should follow
             # ``m.index``, which comes earlier in the message.
             last = entries[-1] if entries else m
-            entries.append(decode_next_entry(buf, begin, pos, last.term, last.index + 1))
+            entries.append(decode_expected_entry(buf, field_start, pos, last.term, last.index + 1))
         else:
-            number, value, begin, pos = next(fields(buf, pos, end))
-            _set_rare_field(m, number, value, buf[begin:pos])
+            number, value, field_start, pos = next(iter_fields(buf, pos, end))
+            _set_rare_field(m, number, value, buf[field_start:pos])
     m.entries = entries
     return m
 
@@ -416,9 +436,9 @@ def decode_message(buf: bytes, start: int = 0, end: int | None = None) -> Messag
 def _read_member_id(buf: bytes, pos: int, end: int) -> tuple[int, int]:
     """Return the member ID at ``pos``, and the position after it."""
     # This close to the end of the message, there are no ten bytes to look up.
-    if pos + _LONGEST_VARINT > end:
+    if pos + _MAX_VARINT_BYTES > end:
         return read_varint(buf, pos, end)
-    value, length = _member_ids[buf[pos : pos + _LONGEST_VARINT]]
+    value, length = _member_ids[buf[pos : pos + _MAX_VARINT_BYTES]]
     return value, pos + length
 
 
@@ -426,11 +446,11 @@ def _set_rare_field(m: Message, number: int, value: int, content: bytes) -> None
     """Set a field that few messages contain, or ignore an unknown one."""
     if number == 9:
         snapshot = decode_snapshot(content)
-        m.snapshot = None if snapshot == _NO_SNAPSHOT else snapshot
+        m.snapshot = None if snapshot == _EMPTY_SNAPSHOT else snapshot
     elif number == 10:
         m.reject = bool(value)
     elif number == 12:
         m.context = content
 
 
-_NO_SNAPSHOT: Final = Snapshot()
+_EMPTY_SNAPSHOT: Final = Snapshot()

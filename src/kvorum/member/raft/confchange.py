@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from kvorum.common.types import Index, MemberID
 from kvorum.member.raft.errors import ConfChangeError
 from kvorum.member.raft.progress import Progress
-from kvorum.member.raft.tracker import NOBODY, ProgressMap, ProgressTracker, TrackedConfig
+from kvorum.member.raft.tracker import NO_MEMBERS, MembershipConfig, ProgressMap, ProgressTracker
 from kvorum.member.raft.types import (
     NO_INDEX,
     ConfChangeSingle,
@@ -25,10 +25,12 @@ from kvorum.member.raft.types import (
 )
 
 ConfChanges = Iterable[ConfChangeSingle]
-ChangedConfig = tuple[TrackedConfig, ProgressMap]
+ChangedConfig = tuple[MembershipConfig, ProgressMap]
 
 
-def change(tracker: ProgressTracker, last_index: Index, cc: ConfChangeV2) -> ChangedConfig:
+def compute_new_config(
+    tracker: ProgressTracker, last_index: Index, cc: ConfChangeV2
+) -> ChangedConfig:
     """Return the configuration after ``cc``. Raises ConfChangeError if ``cc`` is invalid.
 
     ``last_index`` is the end of the leader's log, where probing of new members starts.
@@ -37,7 +39,7 @@ def change(tracker: ProgressTracker, last_index: Index, cc: ConfChangeV2) -> Cha
         return leave_joint(tracker)
     if cc.enters_joint():
         return enter_joint(tracker, last_index, cc.changes, auto_leave=cc.auto_leaves())
-    return simple(tracker, last_index, cc.changes)
+    return apply_simple_change(tracker, last_index, cc.changes)
 
 
 def enter_joint(
@@ -47,52 +49,56 @@ def enter_joint(
 
     For example, replacing voter 3 with 4 turns ``(1 2 3)`` into ``(1 2 4)&&(1 2 3)``.
     """
-    draft = _Draft(tracker, last_index)
-    if draft.outgoing:
+    builder = _ConfigBuilder(tracker, last_index)
+    if builder.outgoing:
         raise ConfChangeError("config is already joint")
-    if not draft.voters:
+    if not builder.voters:
         # An empty configuration can only be filled one member at a time, when a cluster is created.
         raise ConfChangeError("can't make a zero-voter config joint")
-    draft.outgoing = set(draft.voters)
-    draft.auto_leave = auto_leave
-    draft.apply(changes)
-    return draft.result()
+    builder.outgoing = set(builder.voters)
+    builder.auto_leave = auto_leave
+    builder.apply_changes(changes)
+    return builder.build()
 
 
 def leave_joint(tracker: ProgressTracker) -> ChangedConfig:
     """Let the incoming voters decide alone, and turn the members of ``learners_next`` into
     learners."""
-    draft = _Draft(tracker, NO_INDEX)  # no member is added, so the last index is not needed
-    if not draft.outgoing:
+    builder = _ConfigBuilder(
+        tracker, NO_INDEX
+    )  # no member is added, so the last index is not needed
+    if not builder.outgoing:
         raise ConfChangeError("can't leave a non-joint config")
-    for member in draft.learners_next:
-        draft.learners.add(member)
-        draft.progress[member].is_learner = True
+    for member in builder.learners_next:
+        builder.learners.add(member)
+        builder.progress[member].is_learner = True
     # These members have left the cluster. Until now, they could vote and therefore needed entries.
-    for member in draft.outgoing - draft.voters - draft.learners:
-        del draft.progress[member]
-    draft.learners_next = set()
-    draft.outgoing = set()
-    draft.auto_leave = False
-    return draft.result()
+    for member in builder.outgoing - builder.voters - builder.learners:
+        del builder.progress[member]
+    builder.learners_next = set()
+    builder.outgoing = set()
+    builder.auto_leave = False
+    return builder.build()
 
 
-def simple(tracker: ProgressTracker, last_index: Index, changes: ConfChanges) -> ChangedConfig:
+def apply_simple_change(
+    tracker: ProgressTracker, last_index: Index, changes: ConfChanges
+) -> ChangedConfig:
     """Apply ``changes`` without a joint configuration: at most one voter, and any number of
     learners."""
-    draft = _Draft(tracker, last_index)
-    if draft.outgoing:
+    builder = _ConfigBuilder(tracker, last_index)
+    if builder.outgoing:
         raise ConfChangeError("can't apply simple config change in joint config")
-    draft.apply(changes)
+    builder.apply_changes(changes)
     # If two voters changed at once, a majority of the old voters and one of the new voters might
     # not overlap, and each could elect a leader in the same term: (1 2) of (1 2 3) and (3 4 5) of
     # (1 2 3 4 5).
-    if len(draft.voters ^ tracker.config.voters) > 1:
+    if len(builder.voters ^ tracker.config.voters) > 1:
         raise ConfChangeError("more than one voter changed without entering joint config")
-    return draft.result()
+    return builder.build()
 
 
-def restore(tracker: ProgressTracker, last_index: Index, state: ConfState) -> ChangedConfig:
+def restore_config(tracker: ProgressTracker, last_index: Index, state: ConfState) -> ChangedConfig:
     """Build the configuration that ``state`` describes, starting from an empty ``tracker``.
 
     It uses only regular changes, so that all checks apply. For example, for voters (1 2 3),
@@ -100,29 +106,33 @@ def restore(tracker: ProgressTracker, last_index: Index, state: ConfState) -> Ch
     it enters a joint configuration that removes 1, 2, 4 and 6, adds 1, 2 and 3, and makes 5 and 4
     learners. Of these, 4 must wait in learners_next.
     """
-    joins = [
-        *_singles(ConfChangeType.ADD_NODE, state.voters),
-        *_singles(ConfChangeType.ADD_LEARNER_NODE, state.learners),
-        *_singles(ConfChangeType.ADD_LEARNER_NODE, state.learners_next),
+    additions = [
+        *_build_single_changes(ConfChangeType.ADD_NODE, state.voters),
+        *_build_single_changes(ConfChangeType.ADD_LEARNER_NODE, state.learners),
+        *_build_single_changes(ConfChangeType.ADD_LEARNER_NODE, state.learners_next),
     ]
     # Each step needs the result of the previous one, but ``tracker`` must not be modified.
     scratch = ProgressTracker(tracker.max_inflight, tracker.max_inflight_bytes)
-    scratch.switch(tracker.config, tracker.progress)
-    first = _singles(ConfChangeType.ADD_NODE, state.voters_outgoing) or joins
-    for single in first:
-        scratch.switch(*simple(scratch, last_index, [single]))
+    scratch.set_config(tracker.config, tracker.progress)
+    initial_changes = (
+        _build_single_changes(ConfChangeType.ADD_NODE, state.voters_outgoing) or additions
+    )
+    for change in initial_changes:
+        scratch.set_config(*apply_simple_change(scratch, last_index, [change]))
     if state.voters_outgoing:
-        leaves = _singles(ConfChangeType.REMOVE_NODE, state.voters_outgoing)
-        joint = enter_joint(scratch, last_index, leaves + joins, auto_leave=state.auto_leave)
-        scratch.switch(*joint)
+        removals = _build_single_changes(ConfChangeType.REMOVE_NODE, state.voters_outgoing)
+        joint = enter_joint(scratch, last_index, removals + additions, auto_leave=state.auto_leave)
+        scratch.set_config(*joint)
     return scratch.config, scratch.progress
 
 
-def _singles(type: ConfChangeType, members: Iterable[MemberID]) -> list[ConfChangeSingle]:
+def _build_single_changes(
+    type: ConfChangeType, members: Iterable[MemberID]
+) -> list[ConfChangeSingle]:
     return [ConfChangeSingle(type, member) for member in members]
 
 
-class _Draft:
+class _ConfigBuilder:
     """A configuration that is being changed, with copies of everything that the change can
     modify."""
 
@@ -139,9 +149,9 @@ class _Draft:
         self._last_index = last_index
         check_invariants(config, tracker.progress)
 
-    def result(self) -> ChangedConfig:
+    def build(self) -> ChangedConfig:
         """Return the changed configuration and its members' progress, after checking both."""
-        config = TrackedConfig(
+        config = MembershipConfig(
             voters=frozenset(self.voters),
             outgoing=frozenset(self.outgoing),
             learners=frozenset(self.learners),
@@ -151,28 +161,28 @@ class _Draft:
         check_invariants(config, self.progress)
         return config, self.progress
 
-    def apply(self, changes: ConfChanges) -> None:
+    def apply_changes(self, changes: ConfChanges) -> None:
         """Apply ``changes`` to the incoming voters and the learners."""
-        for single in changes:
+        for change in changes:
             # etcd sets the ID to 0 in a change that it has decided not to apply.
-            if single.node_id:
-                self._apply_one(single)
+            if change.node_id:
+                self._apply_change(change)
         if not self.voters:
             raise ConfChangeError("removed all voters")
 
-    def _apply_one(self, single: ConfChangeSingle) -> None:
+    def _apply_change(self, change: ConfChangeSingle) -> None:
         """Apply one change to the incoming voters and the learners."""
-        match single.type:
+        match change.type:
             case ConfChangeType.ADD_NODE:
-                self._make_voter(single.node_id)
+                self._make_voter(change.node_id)
             case ConfChangeType.ADD_LEARNER_NODE:
-                self._make_learner(single.node_id)
+                self._make_learner(change.node_id)
             case ConfChangeType.REMOVE_NODE:
-                self._remove(single.node_id)
+                self._remove_member(change.node_id)
             case ConfChangeType.UPDATE_NODE:
                 pass  # the server stores the addresses of members
             case _:
-                raise ConfChangeError(f"unexpected conf type {int(single.type)}")
+                raise ConfChangeError(f"unexpected conf type {int(change.type)}")
 
     def _make_voter(self, member: MemberID) -> None:
         """Add a voter, or promote a learner."""
@@ -194,7 +204,7 @@ class _Draft:
             return
         if progress.is_learner:
             return
-        self._remove(member)
+        self._remove_member(member)
         # Keep the progress, so that the leader continues where it was.
         self.progress[member] = progress
         if member in self.outgoing:
@@ -205,7 +215,7 @@ class _Draft:
             progress.is_learner = True
             self.learners.add(member)
 
-    def _remove(self, member: MemberID) -> None:
+    def _remove_member(self, member: MemberID) -> None:
         """Remove a member from the incoming voters and the learners."""
         self.voters.discard(member)
         self.learners.discard(member)
@@ -229,10 +239,10 @@ class _Draft:
         )
 
 
-def check_invariants(config: TrackedConfig, progress: ProgressMap) -> None:
+def check_invariants(config: MembershipConfig, progress: ProgressMap) -> None:
     """Raise ConfChangeError unless ``config`` is valid and consistent with ``progress``."""
     tracked = (config.voters | config.outgoing, config.learners, config.learners_next)
-    for member in sorted(NOBODY.union(*tracked)):
+    for member in sorted(NO_MEMBERS.union(*tracked)):
         if member not in progress:
             raise ConfChangeError(f"no progress for {member}")
     for member in sorted(config.learners_next):
@@ -246,5 +256,8 @@ def check_invariants(config: TrackedConfig, progress: ProgressMap) -> None:
                 raise ConfChangeError(f"{member} is in Learners and Voters[{half}]")
         if not progress[member].is_learner:
             raise ConfChangeError(f"{member} is in Learners, but is not marked as learner")
-    if not config.outgoing and config._replace(learners_next=NOBODY, auto_leave=False) != config:
+    if (
+        not config.outgoing
+        and config._replace(learners_next=NO_MEMBERS, auto_leave=False) != config
+    ):
         raise ConfChangeError("learners_next and auto_leave must be empty when not joint")

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from random import Random, SystemRandom
 
 from kvorum.common.types import Index, MemberID
-from kvorum.member.raft.logger import LineLogger, NullLogger
+from kvorum.member.raft.logger import NullLogger, RaftLogger
 from kvorum.member.raft.read_only import ReadOnlyOption
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import MAX_MEMBER_ID, NO_INDEX, NONE
@@ -66,12 +66,12 @@ class Config:
     read_only_option: ReadOnlyOption = ReadOnlyOption.SAFE
     disable_conf_change_validation: bool = False
     step_down_on_removal: bool = False
-    logger: LineLogger = field(default_factory=NullLogger)
+    logger: RaftLogger = field(default_factory=NullLogger)
     rng: Random = field(default_factory=SystemRandom)
 
     def __post_init__(self) -> None:
-        lease = self.read_only_option is ReadOnlyOption.LEASE_BASED
-        bytes_bound = self.max_inflight_bytes
+        lease_based = self.read_only_option is ReadOnlyOption.LEASE_BASED
+        max_bytes = self.max_inflight_bytes
         # Whether each rule is violated, and etcd's message for it.
         rules = [
             (self.id == NONE, "cannot use none as id"),
@@ -83,14 +83,14 @@ class Config:
             ),
             (self.max_inflight_msgs <= 0, "max inflight messages must be greater than 0"),
             (
-                0 < bytes_bound < self.max_size_per_msg,
+                0 < max_bytes < self.max_size_per_msg,
                 "max inflight bytes must be >= max message size",
             ),
             (
-                lease and not self.check_quorum,
+                lease_based and not self.check_quorum,
                 "CheckQuorum must be enabled when ReadOnlyOption is ReadOnlyLeaseBased",
             ),
         ]
-        for violated, complaint in rules:
+        for violated, message in rules:
             if violated:
-                raise ValueError(complaint)
+                raise ValueError(message)

@@ -12,9 +12,9 @@ from typing import Final
 
 from kvorum.common.types import MemberID, Term
 from kvorum.member.raft.config import Config
-from kvorum.member.raft.errors import InvariantViolation
+from kvorum.member.raft.errors import InvariantViolationError
 from kvorum.member.raft.log import RaftLog
-from kvorum.member.raft.read_only import ReadOnly
+from kvorum.member.raft.read_only import ReadIndexQueue
 from kvorum.member.raft.tracker import ProgressTracker
 from kvorum.member.raft.types import (
     NO_INDEX,
@@ -36,12 +36,14 @@ _TERM_SET_BY_CALLER: Final = frozenset(
 
 # Proposals and reads are meant for the current leader, whatever its term is. If they carried a
 # term, a leader in a later term would ignore them as out of date.
-_WITHOUT_TERM: Final = frozenset({MsgType.PROP, MsgType.READ_INDEX})
+_MSGS_WITHOUT_TERM: Final = frozenset({MsgType.PROP, MsgType.READ_INDEX})
 
 # Messages of these types promise that a vote or entries are durable. They are sent once everything
 # that was unstable when they were created is on disk (thesis, section 3.8). Rejections wait as
 # well: they are rare, and may depend on a term that is not on disk yet.
-_AFTER_APPEND: Final = frozenset({MsgType.APP_RESP, MsgType.VOTE_RESP, MsgType.PRE_VOTE_RESP})
+_MSGS_SENT_AFTER_APPEND: Final = frozenset(
+    {MsgType.APP_RESP, MsgType.VOTE_RESP, MsgType.PRE_VOTE_RESP}
+)
 
 
 class Raft:
@@ -67,7 +69,7 @@ class Raft:
         # dropped.
         self.lead_transferee = NONE
         # Whether this member's last campaign was requested by the previous leader.
-        self.was_asked_to_lead = False
+        self.is_transfer_campaign = False
         # This member does not help to elect a candidate, including itself, whose log ends before
         # this entry. It is set if the member may have lost entries that other members have.
         self.min_last_entry = EntryID(Term(0), NO_INDEX)
@@ -81,7 +83,7 @@ class Raft:
         # other.
         self.msgs_after_append: list[Message] = []
         self.read_states: list[ReadState] = []
-        self.read_only = ReadOnly()
+        self.read_only = ReadIndexQueue()
         # Reads that arrived before this leader had committed an entry in its term.
         self.pending_reads: list[Message] = []
         # On a leader, no configuration change in the log is after this index. Once this index is
@@ -107,17 +109,21 @@ class Raft:
             m.from_ = self.id
         if kind in _TERM_SET_BY_CALLER:
             if not m.term:
-                raise InvariantViolation(f"term should be set when sending {kind}")
+                raise InvariantViolationError(f"term should be set when sending {kind}")
         elif m.term:
-            raise InvariantViolation(f"term should not be set when sending {kind} (was {m.term})")
-        elif kind not in _WITHOUT_TERM:
+            raise InvariantViolationError(
+                f"term should not be set when sending {kind} (was {m.term})"
+            )
+        elif kind not in _MSGS_WITHOUT_TERM:
             m.term = self.term
         # The type alone decides which queue a message takes, so callers cannot forget to wait for
         # the disk.
-        if kind in _AFTER_APPEND:
+        if kind in _MSGS_SENT_AFTER_APPEND:
             self.msgs_after_append.append(m)
         elif m.to == self.id:
-            raise InvariantViolation(f"message should not be self-addressed when sending {kind}")
+            raise InvariantViolationError(
+                f"message should not be self-addressed when sending {kind}"
+            )
         else:
             self.msgs.append(m)
 
@@ -160,7 +166,7 @@ class Raft:
         self.tracker.reset_votes()
         self.tracker.reset_progress(self.id, self.log.last_index())
         self.pending_conf_index = NO_INDEX
-        self.read_only = ReadOnly()
+        self.read_only = ReadIndexQueue()
 
     def become_follower(self, term: Term, lead: MemberID) -> None:
         """Follow ``lead`` in ``term``. Pass NONE if the leader of that term is not known yet."""
@@ -171,7 +177,7 @@ class Raft:
 
     def become_candidate(self) -> None:
         """Start a new term and vote for this member (section 5.2)."""
-        self._require(self.state is not StateType.LEADER, "leader -> candidate")
+        self._check_transition(self.state is not StateType.LEADER, "leader -> candidate")
         self._reset(Term(self.term + 1))
         # ``election`` also sends this vote as a message, which counts once the vote is on disk.
         self.vote = self.id
@@ -180,7 +186,7 @@ class Raft:
 
     def become_pre_candidate(self) -> None:
         """Ask for support without changing the term or the vote (thesis, section 9.6)."""
-        self._require(self.state is not StateType.LEADER, "leader -> pre-candidate")
+        self._check_transition(self.state is not StateType.LEADER, "leader -> pre-candidate")
         self.tracker.reset_votes()
         self.lead = NONE
         self.state = StateType.PRE_CANDIDATE
@@ -192,43 +198,47 @@ class Raft:
         A leader can only commit entries of its own term directly (section 5.4.2). Without the empty
         entry, entries from earlier terms would remain uncommitted until the next write.
         """
-        self._require(self.state is not StateType.FOLLOWER, "follower -> leader")
+        self._check_transition(self.state is not StateType.FOLLOWER, "follower -> leader")
         # The winner of an election must have voted for itself. Otherwise there could be two
         # leaders.
         assert self.vote == self.id, (self.vote, self.id)
         self._reset(self.term)
         self.lead = self.id
         self.state = StateType.LEADER
-        own = self.tracker.progress[self.id]
+        own_progress = self.tracker.progress[self.id]
         # A leader does not need to probe its own log, and always hears from itself.
-        own.become_replicate()
-        own.recent_active = True
+        own_progress.become_replicate()
+        own_progress.recent_active = True
         # The log may contain a configuration change that is not applied yet. Instead of searching
         # for it, use the last index, which is never before it.
         self.pending_conf_index = self.log.last_index()
         self.append([Entry()])
         self.logger.info(f"{self.id:x} became leader at term {self.term}")
 
-    def _require(self, legal: bool, transition: str) -> None:
-        if not legal:
-            raise InvariantViolation(f"invalid transition [{transition}]")
+    def _check_transition(self, valid: bool, transition: str) -> None:
+        if not valid:
+            raise InvariantViolationError(f"invalid transition [{transition}]")
 
     # --- questions
 
-    def promotable(self) -> bool:
+    def can_campaign(self) -> bool:
         """Whether this member can campaign: it must be a voter, not be waiting for a snapshot to be
         stored, not be abstaining, and have ``min_last_entry``."""
         # A removed member has no progress.
-        own = self.tracker.progress.get(self.id)
-        if own is None or own.is_learner or self.log.unstable_snapshot is not None:
+        own_progress = self.tracker.progress.get(self.id)
+        if (
+            own_progress is None
+            or own_progress.is_learner
+            or self.log.unstable_snapshot is not None
+        ):
             return False
-        return self.may_elect(self.log.last_id())
+        return self.can_vote_for(self.log.last_entry_id())
 
-    def may_elect(self, last: EntryID) -> bool:
+    def can_vote_for(self, last: EntryID) -> bool:
         """Whether what this member may have lost allows a vote for a log that ends at ``last``."""
         return not self.is_abstaining and last >= self.min_last_entry
 
-    def committed_in_term(self) -> bool:
+    def has_committed_in_term(self) -> bool:
         """Whether an entry of the current term is committed.
 
         Until then, a leader's commit index may be lower than what earlier leaders have committed

@@ -19,7 +19,7 @@ from kvorum.member.raft.types import (
 )
 
 
-class Campaign(Enum):
+class CampaignType(Enum):
     """The kind of a campaign. The values are etcd's names."""
 
     PRE_ELECTION = "CampaignPreElection"
@@ -28,25 +28,25 @@ class Campaign(Enum):
 
 
 # etcd members use the same bytes, so leadership can also be transferred in a mixed cluster.
-TRANSFER_CONTEXT: Final = Campaign.TRANSFER.value.encode()
+TRANSFER_CONTEXT: Final = CampaignType.TRANSFER.value.encode()
 """The context of vote requests in a leadership transfer. Members respond to these requests even if
 they have just heard from their leader, because the leader itself requested the election."""
 
-_RESPONSE: Final = {
+_VOTE_RESPONSE_TYPES: Final = {
     MsgType.VOTE: MsgType.VOTE_RESP,
     MsgType.PRE_VOTE: MsgType.PRE_VOTE_RESP,
 }
 
 
-def campaign_for(r: Raft, why: Campaign) -> None:
-    """Start an election of the kind ``why``, if this member is allowed to campaign.
+def campaign_if_eligible(r: Raft, campaign_type: CampaignType) -> None:
+    """Start an election of the kind ``campaign_type``, if this member is allowed to campaign.
 
     A member cannot campaign if it is already the leader, is not a voter, is waiting for a snapshot
     to be stored, or has committed configuration changes that it has not applied.
     """
     if r.state is StateType.LEADER:
         r.logger.debug(f"{r.id:x} ignoring MsgHup because already leader")
-    elif not r.promotable():
+    elif not r.can_campaign():
         r.logger.warn(f"{r.id:x} is unpromotable and can not campaign")
     elif _has_unapplied_conf_change(r):
         r.logger.warn(
@@ -55,12 +55,14 @@ def campaign_for(r: Raft, why: Campaign) -> None:
         )
     else:
         r.logger.info(f"{r.id:x} is starting a new election at term {r.term}")
-        _campaign(r, why)
+        _start_campaign(r, campaign_type)
 
 
 def campaign(r: Raft) -> None:
     """Start an election as after an election timeout, with a pre-vote if that is enabled."""
-    campaign_for(r, Campaign.PRE_ELECTION if r.config.pre_vote else Campaign.ELECTION)
+    campaign_if_eligible(
+        r, CampaignType.PRE_ELECTION if r.config.pre_vote else CampaignType.ELECTION
+    )
 
 
 def _has_unapplied_conf_change(r: Raft) -> bool:
@@ -77,9 +79,9 @@ def _has_unapplied_conf_change(r: Raft) -> bool:
     return any(entry.type is not EntryType.NORMAL for entry in unapplied)
 
 
-def _campaign(r: Raft, why: Campaign) -> None:
-    r.was_asked_to_lead = why is Campaign.TRANSFER
-    if why is Campaign.PRE_ELECTION:
+def _start_campaign(r: Raft, campaign_type: CampaignType) -> None:
+    r.is_transfer_campaign = campaign_type is CampaignType.TRANSFER
+    if campaign_type is CampaignType.PRE_ELECTION:
         r.become_pre_candidate()
         kind = MsgType.PRE_VOTE
         # The term in which this member would campaign. Its own term does not change yet.
@@ -89,14 +91,14 @@ def _campaign(r: Raft, why: Campaign) -> None:
         kind = MsgType.VOTE
         term = r.term
     # ``last`` tells voters whether this log is at least as up to date as theirs (section 5.4.1).
-    context = TRANSFER_CONTEXT if why is Campaign.TRANSFER else b""
-    last = r.log.last_id()
+    context = TRANSFER_CONTEXT if campaign_type is CampaignType.TRANSFER else b""
+    last = r.log.last_entry_id()
     for voter in r.tracker.config.all_voters():
         if voter == r.id:
             # ``send`` holds this vote back until the new term and vote are on disk. Otherwise, a
             # member could vote for itself, forget it in a crash, and then vote for another member
             # in the same term.
-            r.send(Message(_RESPONSE[kind], to=voter, term=term))
+            r.send(Message(_VOTE_RESPONSE_TYPES[kind], to=voter, term=term))
             continue
         r.logger.info(
             f"{r.id:x} [logterm: {last.term}, index: {last.index}] sent {kind} request to "
@@ -114,7 +116,7 @@ def _campaign(r: Raft, why: Campaign) -> None:
         )
 
 
-def in_lease(r: Raft, candidate: MemberID) -> bool:
+def is_in_leader_lease(r: Raft, candidate: MemberID) -> bool:
     """Whether to ignore ``candidate`` because this member has a leader (thesis, section 4.2.3).
 
     This is the case for one election timeout after this member last heard from its leader. If the
@@ -129,12 +131,12 @@ def in_lease(r: Raft, candidate: MemberID) -> bool:
     )
 
 
-def describe_request(r: Raft, m: Message, verdict: str) -> str:
-    """Return the log line about a vote request. ``verdict`` is "cast", "rejected" or "ignored"."""
-    last = r.log.last_id()
+def format_vote_log_line(r: Raft, m: Message, decision: str) -> str:
+    """Return the log line about a vote request. ``decision`` is "cast", "rejected" or "ignored"."""
+    last = r.log.last_entry_id()
     return (
-        f"{r.id:x} [logterm: {last.term}, index: {last.index}, vote: {r.vote:x}] {verdict} "
-        f"{m.type} {'for' if verdict == 'cast' else 'from'} {m.from_:x} "
+        f"{r.id:x} [logterm: {last.term}, index: {last.index}, vote: {r.vote:x}] {decision} "
+        f"{m.type} {'for' if decision == 'cast' else 'from'} {m.from_:x} "
         f"[logterm: {m.log_term}, index: {m.index}] at term {r.term}"
     )
 
@@ -155,18 +157,18 @@ def on_vote_request(r: Raft, m: Message) -> None:
         or (r.vote == NONE and r.lead == NONE)
         or (m.type is MsgType.PRE_VOTE and m.term > r.term)
     )
-    response = _RESPONSE[m.type]
+    response_type = _VOTE_RESPONSE_TYPES[m.type]
     last = EntryID(m.log_term, m.index)
-    if not (may_vote and r.log.is_up_to_date(last) and r.may_elect(last)):
-        r.logger.info(describe_request(r, m, "rejected"))
+    if not (may_vote and r.log.is_up_to_date(last) and r.can_vote_for(last)):
+        r.logger.info(format_vote_log_line(r, m, "rejected"))
         # The rejection carries this member's term. If that is newer than the candidate's term, it
         # makes the candidate a follower.
-        r.send(Message(response, to=m.from_, term=r.term, reject=True))
+        r.send(Message(response_type, to=m.from_, term=r.term, reject=True))
         return
-    r.logger.info(describe_request(r, m, "cast"))
+    r.logger.info(format_vote_log_line(r, m, "cast"))
     # The response carries the term of the request. A pre-candidate asks about a term that no member
     # has entered yet, and would ignore a response from an older term as late.
-    r.send(Message(response, to=m.from_, term=m.term))
+    r.send(Message(response_type, to=m.from_, term=m.term))
     if m.type is MsgType.VOTE:
         assert r.vote in (NONE, m.from_), (r.vote, m.from_)
         assert r.term == m.term, (r.term, m.term)
@@ -194,7 +196,7 @@ def on_vote_response(r: Raft, m: Message) -> None:
         r.become_follower(r.term, NONE)
     elif result is VoteResult.WON:
         if r.state is StateType.PRE_CANDIDATE:
-            _campaign(r, Campaign.ELECTION)
+            _start_campaign(r, CampaignType.ELECTION)
         else:
             r.become_leader()
             # The new leader's first entry also tells the other members that the election is over

@@ -1,7 +1,7 @@
 """The errors of the raft core.
 
 ``RaftError`` and its subclasses are expected failures, which the caller handles. An
-``InvariantViolation`` means a bug or a corrupted log: the member must stop, because continuing
+``InvariantViolationError`` means a bug or a corrupted log: the member must stop, because continuing
 could lose committed data.
 """
 
@@ -17,31 +17,31 @@ class RaftError(Exception):
         super().__init__(message or self.message)
 
 
-class ProposalDropped(RaftError):
+class ProposalDroppedError(RaftError):
     """Raised when a proposal cannot be accepted at the moment. The proposer can retry it."""
 
     message = "raft proposal dropped"
 
 
-class StepPeerNotFound(RaftError):
+class StepPeerNotFoundError(RaftError):
     """Raised when a response comes from a member that is not in the configuration."""
 
     message = "raft: cannot step as peer not found"
 
 
-class LogCompacted(RaftError):
+class LogCompactedError(RaftError):
     """Raised when the requested entry has been compacted. A snapshot includes it."""
 
     message = "requested index is unavailable due to compaction"
 
 
-class LogUnavailable(RaftError):
+class LogUnavailableError(RaftError):
     """Raised when the requested entry is after the end of the log."""
 
     message = "requested entry at index is unavailable"
 
 
-class SnapshotOutOfDate(RaftError):
+class SnapshotOutOfDateError(RaftError):
     """Raised when a snapshot is not newer than the one already stored."""
 
     message = "requested index is older than the existing snapshot"
@@ -55,5 +55,5 @@ class DecodeError(RaftError, ValueError):
     """Raised when bytes cannot be decoded as a raftpb message."""
 
 
-class InvariantViolation(RuntimeError):
+class InvariantViolationError(RuntimeError):
     """Raised when raft finds an impossible state. The member must stop."""

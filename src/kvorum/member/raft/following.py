@@ -14,7 +14,7 @@ from kvorum.member.raft.types import (
 )
 
 # Used if a MsgSnap contains no snapshot. Its index is 0, so it is never ahead of the log.
-_EMPTY = Snapshot()
+_EMPTY_SNAPSHOT = Snapshot()
 
 
 def on_append(r: Raft, m: Message) -> None:
@@ -23,14 +23,14 @@ def on_append(r: Raft, m: Message) -> None:
     The response is sent once the entries are durable on this member.
     """
     assert r.state is StateType.FOLLOWER, r.state
-    piece = LogSlice(m.term, EntryID(m.log_term, m.index), m.entries)
+    log_slice = LogSlice(m.term, EntryID(m.log_term, m.index), m.entries)
     log = r.log
     if m.index < log.committed:
         # The message is late. Committed entries match every leader's log, so the response saves the
         # leader from probing them.
         r.send(Message(MsgType.APP_RESP, to=m.from_, index=log.committed))
         return
-    last = log.maybe_append(piece, m.commit)
+    last = log.maybe_append(log_slice, m.commit)
     if last is not None:
         # This may not be the last index of this log, because entries after ``last`` may come from
         # an earlier leader.
@@ -41,7 +41,7 @@ def on_append(r: Raft, m: Message) -> None:
         f"[logterm: {m.log_term}, index: {m.index}] from {m.from_:x}"
     )
     # Entries with a later term than the leader's entry at ``m.index`` cannot be in the leader's
-    # log. ``replication._on_rejection`` shows an example of what the hint saves.
+    # log. ``replication._on_append_rejected`` shows an example of what the hint saves.
     hint = log.find_conflict_by_term(min(m.index, log.last_index()), m.log_term)
     r.send(
         Message(
@@ -66,12 +66,12 @@ def on_heartbeat(r: Raft, m: Message) -> None:
 
 def on_snapshot(r: Raft, m: Message) -> None:
     """Replace the log with the leader's snapshot if that is ahead of this log (section 7)."""
-    snapshot = m.snapshot or _EMPTY
+    snapshot = m.snapshot or _EMPTY_SNAPSHOT
     meta = snapshot.metadata
-    restored = _restore(r, snapshot)
-    verdict = "restored" if restored else "ignored"
+    restored = _restore_snapshot(r, snapshot)
+    outcome = "restored" if restored else "ignored"
     r.logger.info(
-        f"{r.id:x} [commit: {r.log.committed}] {verdict} snapshot "
+        f"{r.id:x} [commit: {r.log.committed}] {outcome} snapshot "
         f"[index: {meta.index}, term: {meta.term}]"
     )
     index = r.log.last_index() if restored else r.log.committed
@@ -80,7 +80,7 @@ def on_snapshot(r: Raft, m: Message) -> None:
     r.send(Message(MsgType.APP_RESP, to=m.from_, index=index))
 
 
-def _restore(r: Raft, snapshot: Snapshot) -> bool:
+def _restore_snapshot(r: Raft, snapshot: Snapshot) -> bool:
     """Replace the log and the configuration with ``snapshot``.
 
     Return false if that is unnecessary or impossible.
@@ -103,23 +103,23 @@ def _restore(r: Raft, snapshot: Snapshot) -> bool:
         return False
     # This log contains the snapshot's last entry, and therefore all entries before it. Only the
     # commit index is new.
-    if log.matches(EntryID(meta.term, meta.index)):
-        _describe(r, snapshot, "fast-forwarded commit to")
+    if log.has_entry(EntryID(meta.term, meta.index)):
+        _log_snapshot_action(r, snapshot, "fast-forwarded commit to")
         log.commit_to(meta.index)
         return False
     # The log must be restored first, because the members' progress in the new configuration starts
     # at its end.
     log.restore(snapshot)
-    membership.restore(r, state)
-    _describe(r, snapshot, "restored")
+    membership.restore_membership(r, state)
+    _log_snapshot_action(r, snapshot, "restored")
     return True
 
 
-def _describe(r: Raft, snapshot: Snapshot, verb: str) -> None:
+def _log_snapshot_action(r: Raft, snapshot: Snapshot, action: str) -> None:
     """Log what happened to ``snapshot``, in etcd's words."""
-    last = r.log.last_id()
+    last = r.log.last_entry_id()
     meta = snapshot.metadata
     r.logger.info(
         f"{r.id:x} [commit: {r.log.committed}, lastindex: {last.index}, lastterm: {last.term}] "
-        f"{verb} snapshot [index: {meta.index}, term: {meta.term}]"
+        f"{action} snapshot [index: {meta.index}, term: {meta.term}]"
     )

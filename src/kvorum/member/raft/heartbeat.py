@@ -12,7 +12,7 @@ def broadcast_heartbeat(r: Raft) -> None:
     The members repeat that number in their responses, which confirms the read (see ``read_only``).
     """
     # Every heartbeat carries the number, because the first one after the read may be lost.
-    context = r.read_only.context()
+    context = r.read_only.heartbeat_context()
     assert r.state is StateType.LEADER, r.state
     for member, pr in r.tracker.progress.items():
         if member == r.id:
@@ -30,7 +30,7 @@ def check_quorum(r: Raft) -> None:
 
     Otherwise, an isolated leader would continue to accept proposals that it can never commit.
     """
-    if not r.tracker.quorum_active():
+    if not r.tracker.is_quorum_active():
         r.logger.warn(f"{r.id:x} stepped down to follower since quorum is not active")
         r.become_follower(r.term, NONE)
     for member, pr in r.tracker.progress.items():

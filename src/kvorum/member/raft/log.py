@@ -24,9 +24,9 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from kvorum.common.types import Index, Term
-from kvorum.member.raft.errors import InvariantViolation, LogCompacted
-from kvorum.member.raft.logger import LineLogger
-from kvorum.member.raft.sizes import take
+from kvorum.member.raft.errors import InvariantViolationError, LogCompactedError
+from kvorum.member.raft.logger import RaftLogger
+from kvorum.member.raft.sizes import slice_entries_by_size
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import NO_INDEX, NO_TERM, Entry, EntryID, Snapshot
 
@@ -48,7 +48,7 @@ class LogSlice(NamedTuple):
     def last_index(self) -> Index:
         return Index(self.prev.index + len(self.entries))
 
-    def flaw(self) -> str | None:
+    def find_violation(self) -> str | None:
         """Describe which of the two guarantees is violated, for the log.
 
         Return None if both hold.
@@ -71,7 +71,7 @@ class LogSlice(NamedTuple):
 class RaftLog:
     """The whole log: the stored entries and the unstable ones after them, as a single sequence."""
 
-    def __init__(self, storage: MemoryStorage, logger: LineLogger) -> None:
+    def __init__(self, storage: MemoryStorage, logger: RaftLogger) -> None:
         before_first = Index(storage.first_index() - 1)
         self.storage = storage
         self._logger = logger
@@ -84,7 +84,7 @@ class RaftLog:
         # The same snapshot, until it is handed out to be written.
         self.unwritten_snapshot: Snapshot | None = None
         # The term of the entry before ``offset``, which is requested most often.
-        self._term_before = storage.term(storage.last_index())
+        self._term_before_offset = storage.term(storage.last_index())
         # The storage only ever compacts applied entries. ``RawNode`` raises these indexes to the
         # values in the hard state and the settings.
         self.committed = self.applying = self.applied = before_first
@@ -116,18 +116,18 @@ class RaftLog:
         if position >= 0:
             return self.unstable[position].term if position < len(self.unstable) else None
         if position == -1:
-            return self._term_before
+            return self._term_before_offset
         return self.storage.term(index) if index + 1 >= self.first_index() else None
 
-    def last_id(self) -> EntryID:
+    def last_entry_id(self) -> EntryID:
         """Return the term and index of the last entry, which may already be compacted."""
         index = self.last_index()
         term = self.term(index)
         if term is None:
-            raise InvariantViolation(f"the last entry, at {index}, has no term")
+            raise InvariantViolationError(f"the last entry, at {index}, has no term")
         return EntryID(term, index)
 
-    def matches(self, entry: EntryID) -> bool:
+    def has_entry(self, entry: EntryID) -> bool:
         """Whether this log contains ``entry``.
 
         If so, all earlier entries are also the same (section 5.3).
@@ -140,7 +140,7 @@ class RaftLog:
         The log with the later last term is more up to date. If the terms are equal, the longer log
         is (section 5.4.1).
         """
-        return other >= self.last_id()
+        return other >= self.last_entry_id()
 
     def find_conflict_by_term(self, index: Index, term: Term) -> EntryID:
         """Return the last entry of this log, up to ``index``, that another log may also contain.
@@ -150,13 +150,13 @@ class RaftLog:
         entry is not known here, the entry may match, and is returned with term 0.
         """
         while index > 0:
-            ours = self.term(index)
+            local_term = self.term(index)
             # The entry is compacted here, so it was committed, and the other log may also contain
             # it.
-            if ours is None:
+            if local_term is None:
                 return EntryID(NO_TERM, index)
-            if ours <= term:
-                return EntryID(ours, index)
+            if local_term <= term:
+                return EntryID(local_term, index)
             index = Index(index - 1)
         return EntryID(NO_TERM, NO_INDEX)
 
@@ -168,7 +168,7 @@ class RaftLog:
         first = entries[0].index
         # A committed entry may already have been applied, on this member or on others.
         if first <= self.committed:
-            raise InvariantViolation(
+            raise InvariantViolationError(
                 f"after({first - 1}) is out of range [committed({self.committed})]"
             )
         position = first - self.offset
@@ -183,13 +183,13 @@ class RaftLog:
             self.unstable[position:] = entries
         else:
             self._logger.info(f"replace the unstable entries from index {first}")
-            before = self.term(Index(first - 1))
-            assert before is not None, (first, str(self))
-            self.unstable, self.offset, self._term_before = list(entries), first, before
+            prev_term = self.term(Index(first - 1))
+            assert prev_term is not None, (first, str(self))
+            self.unstable, self.offset, self._term_before_offset = list(entries), first, prev_term
         # The old entries may be on disk, or on their way there. The new ones must replace them.
         self.unwritten = min(self.unwritten, first)
 
-    def maybe_append(self, piece: LogSlice, committed: Index) -> Index | None:
+    def maybe_append(self, log_slice: LogSlice, committed: Index) -> Index | None:
         """Append a leader's entries.
 
         Return None if this log does not contain the entry before them. ``committed`` is the
@@ -200,38 +200,38 @@ class RaftLog:
             this log             1/1  1/2  1/3        (term/index)
             delayed message      1/1  1/2             1/3 must stay: it may have been acknowledged
         """
-        if not self.matches(piece.prev):
+        if not self.has_entry(log_slice.prev):
             return None
-        last = piece.last_index()
-        first_new = self._first_new(piece)
+        last = log_slice.last_index()
+        first_new = self._find_first_new_index(log_slice)
         if first_new is not None:
             if first_new <= self.committed:
-                raise InvariantViolation(
+                raise InvariantViolationError(
                     f"entry {first_new} conflict with committed entry [committed({self.committed})]"
                 )
-            skip = first_new - piece.prev.index - 1
-            self.append(piece.entries[skip:] if skip else piece.entries)
+            skip = first_new - log_slice.prev.index - 1
+            self.append(log_slice.entries[skip:] if skip else log_slice.entries)
         assert last <= self.last_index(), (last, self.last_index())
         # After ``last``, this log may still differ from the leader's.
         self.commit_to(min(committed, last))
         return last
 
-    def _first_new(self, piece: LogSlice) -> Index | None:
-        """Return the index of the first entry in ``piece`` that this log lacks, or None if it has
+    def _find_first_new_index(self, log_slice: LogSlice) -> Index | None:
+        """Return the index of the first entry in ``log_slice`` that this log lacks, or None if it has
         all."""
-        if not piece.entries:
+        if not log_slice.entries:
             return None
         # The common case: all entries come after the end of this log.
-        if piece.prev.index == self.last_index():
-            return piece.entries[0].index
-        for entry in piece.entries:
-            ours = self.term(entry.index)
-            if ours == entry.term:
+        if log_slice.prev.index == self.last_index():
+            return log_slice.entries[0].index
+        for entry in log_slice.entries:
+            local_term = self.term(entry.index)
+            if local_term == entry.term:
                 continue
             if entry.index <= self.last_index():
                 self._logger.info(
                     f"found conflict at index {entry.index} "
-                    f"[existing term: {ours or 0}, conflicting term: {entry.term}]"
+                    f"[existing term: {local_term or 0}, conflicting term: {entry.term}]"
                 )
             # All entries from here on are new: once two logs differ, they differ to the end.
             return entry.index
@@ -249,7 +249,7 @@ class RaftLog:
         self.unstable_snapshot = self.unwritten_snapshot = snapshot
         self.unstable = []
         self.offset = self.unwritten = Index(meta.index + 1)
-        self._term_before = meta.term
+        self._term_before_offset = meta.term
 
     # --- writing
 
@@ -267,7 +267,7 @@ class RaftLog:
         if snapshot is not None and snapshot.metadata.index == index:
             self._logger.debug(f"entry at index {index} matched unstable snapshot; ignoring")
         elif not 0 <= position < len(self.unstable):
-            # This is normal, because several writes can cover the same entry (see ``Write``).
+            # This is normal, because several writes can cover the same entry (see ``PendingWrite``).
             self._logger.debug(f"entry at index {index} missing from unstable log; ignoring")
         elif (term := self.unstable[position].term) != last.term:
             self._logger.info(
@@ -279,7 +279,7 @@ class RaftLog:
             assert index < self.unwritten, (index, str(self))
             assert self.storage.term(index) == term, (last, str(self))
             del self.unstable[: position + 1]
-            self.offset, self._term_before = Index(index + 1), term
+            self.offset, self._term_before_offset = Index(index + 1), term
 
     # --- committing
 
@@ -290,21 +290,21 @@ class RaftLog:
         """
         if self.committed < index:
             if self.last_index() < index:
-                raise InvariantViolation(
+                raise InvariantViolationError(
                     f"tocommit({index}) is out of range [lastIndex({self.last_index()})]. "
                     "Was the raft log corrupted, truncated, or lost?"
                 )
             self.committed = index
 
-    def maybe_commit(self, at: EntryID) -> bool:
-        """Commit entries up to ``at`` if this log contains it.
+    def maybe_commit(self, entry_id: EntryID) -> bool:
+        """Commit entries up to ``entry_id`` if this log contains it.
 
-        Return whether the commit index has increased. ``at.term`` is the leader's current term.
+        Return whether the commit index has increased. ``entry_id.term`` is the leader's current term.
         Entries from earlier terms are committed only indirectly, with a later entry of the current
         term (section 5.4.2, figure 8).
         """
-        if at.index > self.committed and self.term(at.index) == at.term:
-            self.committed = at.index
+        if entry_id.index > self.committed and self.term(entry_id.index) == entry_id.term:
+            self.committed = entry_id.index
             return True
         return False
 
@@ -325,7 +325,7 @@ class RaftLog:
     def applied_to(self, index: Index) -> None:
         """Record that the state machine has applied all entries up to ``index``."""
         if not self.applied <= index <= self.committed:
-            raise InvariantViolation(
+            raise InvariantViolationError(
                 f"applied({index}) is out of range "
                 f"[prevApplied({self.applied}), committed({self.committed})]"
             )
@@ -348,16 +348,16 @@ class RaftLog:
         """
         offset, unstable = self.offset, self.unstable
         if not lo <= hi <= offset + len(unstable):
-            raise InvariantViolation(f"slice[{lo},{hi}) out of bound [{self}]")
+            raise InvariantViolationError(f"slice[{lo},{hi}) out of bound [{self}]")
         if lo >= offset:
-            return take(unstable, lo - offset, hi - offset, max_size)
+            return slice_entries_by_size(unstable, lo - offset, hi - offset, max_size)
         if self.unstable_snapshot is not None and lo < self.first_index():
-            raise LogCompacted
+            raise LogCompactedError
         stored = self.storage.entries(lo, min(hi, offset), max_size)
         # If the storage returned fewer entries than requested, they have used up ``max_size``.
         if hi <= offset or len(stored) < offset - lo:
             return stored
-        return take(stored + unstable[: hi - offset], 0, hi - lo, max_size)
+        return slice_entries_by_size(stored + unstable[: hi - offset], 0, hi - lo, max_size)
 
     def scan(self, lo: Index, hi: Index, page_size: int) -> Iterator[Entry]:
         """Iterate over the entries in ``[lo, hi)``, reading them in pages of about ``page_size``

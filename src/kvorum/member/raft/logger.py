@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 
-class LineLogger(Protocol):
+class RaftLogger(Protocol):
     """A logger for complete lines of text. Normal requests do not log anything here."""
 
     def debug(self, msg: str, /) -> None: ...

@@ -24,11 +24,11 @@ from __future__ import annotations
 from collections import deque
 
 from kvorum.common.types import Index
-from kvorum.member.raft.errors import InvariantViolation
-from kvorum.member.raft.types import NO_INDEX, NO_LIMIT, Labelled
+from kvorum.member.raft.errors import InvariantViolationError
+from kvorum.member.raft.types import NO_INDEX, NO_LIMIT, LabeledEnum
 
 
-class ProgressState(Labelled):
+class ProgressState(LabeledEnum):
     """How a leader sends to a member. The module's docstring explains the three states."""
 
     PROBE = 0
@@ -57,20 +57,20 @@ class Inflights:
         """The number of payload bytes in flight."""
         return self._bytes
 
-    def full(self) -> bool:
+    def is_full(self) -> bool:
         return len(self._sent) >= self.max_count or self._bytes >= self.max_bytes
 
     def add(self, last: Index, size: int) -> None:
         """Record an append with ``size`` bytes of payload, whose last entry is at index
         ``last``."""
-        if self.full():
-            raise InvariantViolation("cannot add into a Full inflights")
-        # ``free_to`` removes appends from the front, so the indexes must increase.
+        if self.is_full():
+            raise InvariantViolationError("cannot add into a Full inflights")
+        # ``free_up_to`` removes appends from the front, so the indexes must increase.
         assert not self._sent or self._sent[-1][0] < last, (self._sent[-1][0], last)
         self._sent.append((last, size))
         self._bytes += size
 
-    def free_to(self, index: Index) -> None:
+    def free_up_to(self, index: Index) -> None:
         """Remove the appends up to ``index``, which the member has acknowledged."""
         # One acknowledgement covers all earlier appends, whose own responses may be lost or late.
         sent = self._sent
@@ -119,20 +119,20 @@ class Progress:
 
     def copy(self) -> Progress:
         """Return a copy that shares the in-flight window."""
-        twin = Progress(
+        clone = Progress(
             self.match,
             self.next,
             self.inflights,
             is_learner=self.is_learner,
             recent_active=self.recent_active,
         )
-        twin.state = self.state
-        twin.sent_commit = self.sent_commit
-        twin.pending_snapshot = self.pending_snapshot
-        twin.append_paused = self.append_paused
-        return twin
+        clone.state = self.state
+        clone.sent_commit = self.sent_commit
+        clone.pending_snapshot = self.pending_snapshot
+        clone.append_paused = self.append_paused
+        return clone
 
-    def _enter(self, state: ProgressState) -> None:
+    def _reset_state(self, state: ProgressState) -> None:
         """Change the state, and forget what was sent in the previous state."""
         self.append_paused = False
         self.pending_snapshot = NO_INDEX
@@ -145,27 +145,27 @@ class Progress:
         """Search for the last matching entry, starting after ``match`` or after the snapshot just
         sent."""
         self.next = Index(max(self.match, self.pending_snapshot) + 1)
-        self._enter(ProgressState.PROBE)
+        self._reset_state(ProgressState.PROBE)
         # The commit index may have been lost with the appends.
         self.sent_commit = min(self.sent_commit, Index(self.next - 1))
 
     def become_replicate(self) -> None:
         """Send entries from ``match`` on, where the logs match, without waiting for responses."""
-        self._enter(ProgressState.REPLICATE)
+        self._reset_state(ProgressState.REPLICATE)
         self.next = Index(self.match + 1)
 
     def become_snapshot(self, index: Index) -> None:
         """Record that a snapshot at ``index`` is being sent to the member."""
-        self._enter(ProgressState.SNAPSHOT)
+        self._reset_state(ProgressState.SNAPSHOT)
         self.pending_snapshot = index
         self.next = Index(index + 1)
         self.sent_commit = index
 
-    def paused(self) -> bool:
+    def is_paused(self) -> bool:
         """Whether appends are currently not allowed."""
         return self.append_paused or self.state is ProgressState.SNAPSHOT
 
-    def sent_entries(self, count: int, size: int) -> None:
+    def record_sent_entries(self, count: int, size: int) -> None:
         """Record an append of ``count`` entries, starting at ``next``, with ``size`` bytes of
         payload."""
         if self.state is ProgressState.REPLICATE:
@@ -174,12 +174,12 @@ class Progress:
                 self.inflights.add(Index(self.next - 1), size)
             # If the window is full, this append serves as a probe: send one, then wait.
             assert self.match < self.next, (self.match, self.next)
-            self.append_paused = self.inflights.full()
+            self.append_paused = self.inflights.is_full()
         elif self.state is ProgressState.PROBE:
             if count:
                 self.append_paused = True
         else:
-            raise InvariantViolation(f"sending append in unhandled state {self.state}")
+            raise InvariantViolationError(f"sending append in unhandled state {self.state}")
 
     def can_bump_commit(self, commit: Index) -> bool:
         """Whether sending ``commit`` now would allow the member to commit more entries.
@@ -188,7 +188,7 @@ class Progress:
         """
         return commit > self.sent_commit and self.sent_commit < self.next - 1
 
-    def maybe_update(self, index: Index) -> bool:
+    def maybe_update_match(self, index: Index) -> bool:
         """Record that the member has all entries up to ``index``.
 
         Return false if that was already known.
@@ -204,7 +204,7 @@ class Progress:
         self.append_paused = False
         return True
 
-    def maybe_decrease(self, rejected: Index, hint: Index) -> bool:
+    def maybe_decrease_next(self, rejected: Index, hint: Index) -> bool:
         """Move back after the member rejected the append that follows index ``rejected``.
 
         ``hint`` is the last index at which the logs may match. Returns false if the rejection is
@@ -228,16 +228,16 @@ class Progress:
 
     def __str__(self) -> str:
         # The format is etcd's, as in its recorded runs.
-        words = [f"{self.state} match={self.match} next={self.next}"]
+        parts = [f"{self.state} match={self.match} next={self.next}"]
         if self.is_learner:
-            words.append("learner")
-        if self.paused():
-            words.append("paused")
+            parts.append("learner")
+        if self.is_paused():
+            parts.append("paused")
         if self.pending_snapshot:
-            words.append(f"pendingSnap={self.pending_snapshot}")
+            parts.append(f"pendingSnap={self.pending_snapshot}")
         if not self.recent_active:
-            words.append("inactive")
+            parts.append("inactive")
         if self.inflights:
-            full = "[full]" if self.inflights.full() else ""
-            words.append(f"inflight={len(self.inflights)}{full}")
-        return " ".join(words)
+            full = "[full]" if self.inflights.is_full() else ""
+            parts.append(f"inflight={len(self.inflights)}{full}")
+        return " ".join(parts)

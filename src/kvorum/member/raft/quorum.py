@@ -25,7 +25,7 @@ class VoteResult(Enum):
     WON = "VoteWon"
 
 
-def majority_index(voters: Voters, acked: Mapping[MemberID, int]) -> int:
+def compute_majority_index(voters: Voters, acked: Mapping[MemberID, int]) -> int:
     """Return the highest index that a majority of ``voters`` has acknowledged.
 
     ``acked`` contains the last index that each member has acknowledged. Voters that are missing
@@ -41,12 +41,14 @@ def majority_index(voters: Voters, acked: Mapping[MemberID, int]) -> int:
     return ordered[(len(ordered) - 1) // 2]
 
 
-def joint_index(incoming: Voters, outgoing: Voters, acked: Mapping[MemberID, int]) -> int:
+def compute_joint_quorum_index(
+    incoming: Voters, outgoing: Voters, acked: Mapping[MemberID, int]
+) -> int:
     """Return the highest index that majorities of both halves have acknowledged."""
-    return min(majority_index(incoming, acked), majority_index(outgoing, acked))
+    return min(compute_majority_index(incoming, acked), compute_majority_index(outgoing, acked))
 
 
-def majority_vote(voters: Voters, votes: Mapping[MemberID, bool]) -> VoteResult:
+def tally_majority_vote(voters: Voters, votes: Mapping[MemberID, bool]) -> VoteResult:
     """Return the result among ``voters``, given the ``votes`` so far.
 
     Votes of other members are ignored.
@@ -63,12 +65,14 @@ def majority_vote(voters: Voters, votes: Mapping[MemberID, bool]) -> VoteResult:
     return VoteResult.PENDING if granted + missing >= needed else VoteResult.LOST
 
 
-def joint_vote(incoming: Voters, outgoing: Voters, votes: Mapping[MemberID, bool]) -> VoteResult:
+def tally_joint_vote(
+    incoming: Voters, outgoing: Voters, votes: Mapping[MemberID, bool]
+) -> VoteResult:
     """Return the result if both halves must agree. An election that is lost in one half is lost."""
-    results = {majority_vote(incoming, votes), majority_vote(outgoing, votes)}
-    for decided in (VoteResult.LOST, VoteResult.PENDING):
-        if decided in results:
-            return decided
+    results = {tally_majority_vote(incoming, votes), tally_majority_vote(outgoing, votes)}
+    for result in (VoteResult.LOST, VoteResult.PENDING):
+        if result in results:
+            return result
     return VoteResult.WON
 
 

@@ -9,7 +9,7 @@ from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.raft import election, membership, replication
 from kvorum.member.raft.config import Config
 from kvorum.member.raft.core import Raft
-from kvorum.member.raft.errors import InvariantViolation, StepPeerNotFound
+from kvorum.member.raft.errors import InvariantViolationError, StepPeerNotFoundError
 from kvorum.member.raft.progress import Progress
 from kvorum.member.raft.step import forget_leader, step, tick
 from kvorum.member.raft.types import (
@@ -30,17 +30,19 @@ from kvorum.member.raft.types import (
 )
 
 
-class Write:
+class PendingWrite:
     """What the server must make durable next: ``snapshot``, then ``entries`` and ``hard_state``."""
 
-    def __init__(self, number: int, term: Term, entries: list[Entry], held: list[Message]) -> None:
+    def __init__(
+        self, number: int, term: Term, entries: list[Entry], deferred_messages: list[Message]
+    ) -> None:
         self.number: Final = number
         # The member's term when the write was taken.
         self.term: Final = term
         # The first of these replaces everything stored at its index and after.
         self.entries: Final = entries
         # The messages that wait until this write and all earlier ones are durable.
-        self.held = held
+        self.deferred_messages = deferred_messages
         self.snapshot: Snapshot | None = None
         # None if it has not changed.
         self.hard_state: HardState | None = None
@@ -48,8 +50,8 @@ class Write:
         # because the leader sends it again.
         self.must_sync = bool(entries)
         # The last unstable entry, even if it belongs to an earlier write, because the completion of
-        # that write may not count (see ``RawNode.persisted``).
-        self.last: EntryID | None = None
+        # that write may not count (see ``RawNode.on_persisted``).
+        self.last_entry_id: EntryID | None = None
 
 
 class RawNode:
@@ -57,10 +59,10 @@ class RawNode:
 
     def __init__(self, config: Config) -> None:
         """Start or restart a member from its storage."""
-        self.raft: Final = _start(config)
+        self.raft: Final = _create_raft(config)
         self._hard_state = self.raft.hard_state()  # as of the last write
         # The numbers of the last write that was taken, and of the last one that is durable.
-        self._taken = self._persisted = 0
+        self._last_taken = self._last_persisted = 0
 
     # --- input
 
@@ -101,13 +103,13 @@ class RawNode:
         ProposalDropped if a proposal cannot be accepted at the moment.
         """
         if m.type in RESPONSE_MSGS and m.from_ not in self.raft.tracker.progress:
-            raise StepPeerNotFound
+            raise StepPeerNotFoundError
         step(self.raft, m)
 
     def read_index(self, context: bytes) -> None:
         """Request the index that must be applied before a linearizable read can be served.
 
-        ``take_reads`` later returns it with the same ``context``. If there is no leader, or if a
+        ``take_read_states`` later returns it with the same ``context``. If there is no leader, or if a
         message is lost, the response never comes, so retry after some time.
         """
         step(self.raft, Message(MsgType.READ_INDEX, entries=[Entry(data=context)]))
@@ -139,17 +141,17 @@ class RawNode:
     # --- output
 
     def has_output(self) -> bool:
-        """Whether ``take_messages``, ``take_reads`` or ``take_unstable`` would return anything."""
+        """Whether ``take_messages``, ``take_read_states`` or ``take_unstable`` would return anything."""
         r = self.raft
-        log, was = r.log, self._hard_state
+        log, previous = r.log, self._hard_state
         return bool(
             r.msgs
             or r.msgs_after_append
             or r.read_states
             or log.unwritten < log.offset + len(log.unstable)
-            or log.committed != was.commit  # a snapshot also raises it
-            or r.term != was.term
-            or r.vote != was.vote
+            or log.committed != previous.commit  # a snapshot also raises it
+            or r.term != previous.term
+            or r.vote != previous.vote
         )
 
     def take_messages(self) -> list[Message]:
@@ -157,33 +159,33 @@ class RawNode:
         messages, self.raft.msgs = self.raft.msgs, []
         return messages
 
-    def take_reads(self) -> list[ReadState]:
+    def take_read_states(self) -> list[ReadState]:
         """Return the responses to ``read_index``."""
         reads, self.raft.read_states = self.raft.read_states, []
         return reads
 
-    def take_unstable(self) -> Write | None:
+    def take_unstable(self) -> PendingWrite | None:
         """Return the next write, or None if there is nothing to write and no message is waiting."""
         r = self.raft
         log = r.log
-        entries, was, now = log.take_unwritten(), self._hard_state, r.hard_state()
-        if not (entries or r.msgs_after_append or now != was):
+        entries, previous, current = log.take_unwritten(), self._hard_state, r.hard_state()
+        if not (entries or r.msgs_after_append or current != previous):
             return None
-        self._taken += 1
-        write = Write(self._taken, r.term, entries, r.msgs_after_append)
+        self._last_taken += 1
+        write = PendingWrite(self._last_taken, r.term, entries, r.msgs_after_append)
         r.msgs_after_append = []
         write.snapshot, log.unwritten_snapshot = log.unwritten_snapshot, None
         if entries and write.snapshot is not None:
             assert entries[0].index == write.snapshot.metadata.index + 1, (entries[0], str(log))
-        if now != was:
-            assert now.commit >= was.commit, (was, now)
-            write.hard_state = self._hard_state = now
-            write.must_sync |= now.term != was.term or now.vote != was.vote
+        if current != previous:
+            assert current.commit >= previous.commit, (previous, current)
+            write.hard_state = self._hard_state = current
+            write.must_sync |= current.term != previous.term or current.vote != previous.vote
         if log.unstable:
-            write.last = EntryID(log.unstable[-1].term, log.unstable[-1].index)
+            write.last_entry_id = EntryID(log.unstable[-1].term, log.unstable[-1].index)
         return write
 
-    def persisted(self, write: Write) -> list[Message]:
+    def on_persisted(self, write: PendingWrite) -> list[Message]:
         """Report that ``write`` and all earlier writes are durable and in the storage. This may
         commit entries or win an election. Returns the messages that can now be sent to peers.
 
@@ -198,19 +200,22 @@ class RawNode:
         pending. A new term is always written, so a later write will cover the entries.
         """
         r = self.raft
-        assert self._persisted < write.number <= self._taken, (write.number, self._persisted)
+        assert self._last_persisted < write.number <= self._last_taken, (
+            write.number,
+            self._last_persisted,
+        )
         assert write.term <= r.term, (write.term, r.term)
-        self._persisted = write.number
+        self._last_persisted = write.number
         released = []
-        for m in write.held:
+        for m in write.deferred_messages:
             if m.to == r.id:
                 # This member's own vote or acknowledgement, which counts like any other.
                 step(r, m)
             else:
                 released.append(m)
-        if write.last is not None and write.term == r.term:
-            r.log.stable_to(write.last)
-        elif write.last is not None:
+        if write.last_entry_id is not None and write.term == r.term:
+            r.log.stable_to(write.last_entry_id)
+        elif write.last_entry_id is not None:
             r.logger.info(
                 f"{r.id:x} [term: {r.term}] ignored entry appends from a "
                 f"{MsgType.STORAGE_APPEND_RESP} message with lower term [term: {write.term}]"
@@ -220,36 +225,36 @@ class RawNode:
             # A newer snapshot may have arrived while this one was being written.
             if r.log.unstable_snapshot is write.snapshot:
                 r.log.unstable_snapshot = None
-            self.applied(write.snapshot.metadata.index)
+            self.on_applied(write.snapshot.metadata.index)
         return released
 
     def take_committed(self) -> list[Entry]:
         """Return the next entries to apply. They are committed, and durable on this member."""
         return self.raft.log.take_committed(self.raft.config.max_apply_size)
 
-    def applied(self, index: Index) -> None:
+    def on_applied(self, index: Index) -> None:
         """Report that the entries up to ``index`` are applied."""
         r = self.raft
         # A snapshot may have replaced the state machine since the entries were handed out.
         r.log.applied_to(max(index, r.log.applied))
         if r.tracker.config.auto_leave:
-            membership.maybe_auto_leave(r)
+            membership.maybe_auto_leave_joint(r)
 
 
-def _start(config: Config) -> Raft:
+def _create_raft(config: Config) -> Raft:
     """Create a member as a follower, from its storage and settings."""
     r = Raft(config)
     log = r.log
     hard_state, conf_state = config.storage.initial_state()
     # The configuration must be restored first, because ``become_follower`` resets its members'
     # progress.
-    membership.restore(r, conf_state)
+    membership.restore_membership(r, conf_state)
     if hard_state != EMPTY_HARD_STATE:
-        _load(r, hard_state)
+        _load_hard_state(r, hard_state)
     if config.applied:
         log.applied_to(config.applied)
     r.become_follower(r.term, NONE)
-    last = log.last_id()
+    last = log.last_entry_id()
     peers = ",".join(f"{voter:x}" for voter in r.tracker.config.all_voters())
     r.logger.info(
         f"newRaft {r.id:x} [peers: [{peers}], term: {r.term}, commit: {log.committed}, "
@@ -258,13 +263,13 @@ def _start(config: Config) -> Raft:
     return r
 
 
-def _load(r: Raft, state: HardState) -> None:
+def _load_hard_state(r: Raft, state: HardState) -> None:
     """Adopt the hard state that was on disk at startup."""
     log = r.log
     # If the commit index is beyond the end of the log, acknowledged entries are missing from the
     # disk. If it is before the snapshot, the hard state is out of date.
     if not log.committed <= state.commit <= log.last_index():
-        raise InvariantViolation(
+        raise InvariantViolationError(
             f"{r.id:x} state.commit {state.commit} is out of range "
             f"[{log.committed}, {log.last_index()}]"
         )

@@ -14,8 +14,8 @@ from enum import Enum
 from typing import NamedTuple
 
 from kvorum.common.types import Index, MemberID
-from kvorum.member.raft.quorum import joint_index
-from kvorum.member.raft.tracker import TrackedConfig
+from kvorum.member.raft.quorum import compute_joint_quorum_index
+from kvorum.member.raft.tracker import MembershipConfig
 from kvorum.member.raft.types import Message
 
 
@@ -37,10 +37,10 @@ class PendingRead(NamedTuple):
     index: Index  # type: ignore[assignment]  # hides tuple.index, which is not used
 
 
-_NUMBER_BYTES = 8
+_READ_NUMBER_BYTES = 8
 
 
-class ReadOnly:
+class ReadIndexQueue:
     """The reads that a leader has received in its term and not answered yet, oldest first."""
 
     def __init__(self) -> None:
@@ -50,7 +50,7 @@ class ReadOnly:
         self._waiting: deque[PendingRead] = deque()
         # The number of confirmed reads. Reads are numbered from 1, so this is also the number of
         # the last one.
-        self._confirmed = 0
+        self._confirmed_count = 0
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -61,29 +61,29 @@ class ReadOnly:
         assert not waiting or waiting[-1].index <= index, (waiting[-1].index, index)
         waiting.append(PendingRead(request, index))
 
-    def context(self) -> bytes:
+    def heartbeat_context(self) -> bytes:
         """Return the context with which a heartbeat confirms all waiting reads; empty if there are
         none."""
         if not self._waiting:
             return b""
-        return (self._confirmed + len(self._waiting)).to_bytes(_NUMBER_BYTES, "little")
+        return (self._confirmed_count + len(self._waiting)).to_bytes(_READ_NUMBER_BYTES, "little")
 
     def acknowledge(self, member: MemberID, context: bytes) -> None:
         """Note that ``member`` has responded to the heartbeat that carried ``context``.
 
         Ignores numbers that this leader has not assigned yet, and contexts that are not numbers.
         """
-        number = int.from_bytes(context[:_NUMBER_BYTES], "little")
-        if len(context) < _NUMBER_BYTES or number > self._confirmed + len(self._waiting):
+        number = int.from_bytes(context[:_READ_NUMBER_BYTES], "little")
+        if len(context) < _READ_NUMBER_BYTES or number > self._confirmed_count + len(self._waiting):
             return
         # Responses may arrive out of order.
         self._acks[member] = max(self._acks.get(member, 0), number)
 
-    def confirmed(self, config: TrackedConfig) -> list[PendingRead]:
+    def pop_confirmed(self, config: MembershipConfig) -> list[PendingRead]:
         """Remove and return the reads that a quorum has confirmed since the last call."""
-        number = joint_index(config.voters, config.outgoing, self._acks)
-        count = min(number - self._confirmed, len(self._waiting))
+        number = compute_joint_quorum_index(config.voters, config.outgoing, self._acks)
+        count = min(number - self._confirmed_count, len(self._waiting))
         if count <= 0:
             return []
-        self._confirmed += count
+        self._confirmed_count += count
         return [self._waiting.popleft() for _ in range(count)]

@@ -30,31 +30,31 @@ def on_read_index(r: Raft, m: Message) -> None:
     if len(m.entries) != 1:
         r.logger.error(f"{r.id:x} invalid format of MsgReadIndex from {m.from_:x}")
         return
-    if r.committed_in_term():
-        _confirm(r, m)
+    if r.has_committed_in_term():
+        _confirm_read(r, m)
     elif len(r.pending_reads) < MAX_WAITING_READS:
         r.pending_reads.append(m)
 
 
-def on_commit(r: Raft) -> None:
+def release_pending_reads(r: Raft) -> None:
     """Continue with the reads that arrived before the first commit in this term."""
-    if r.committed_in_term():
+    if r.has_committed_in_term():
         waiting, r.pending_reads = r.pending_reads, []
         for m in waiting:
-            _confirm(r, m)
+            _confirm_read(r, m)
 
 
-def _confirm(r: Raft, m: Message) -> None:
+def _confirm_read(r: Raft, m: Message) -> None:
     """Respond to a read, either now or once a quorum has confirmed that this member is still the
     leader."""
-    lease = r.config.read_only_option is ReadOnlyOption.LEASE_BASED
-    if lease or r.tracker.is_singleton():
-        _answer(r, m, r.log.committed)
+    lease_based = r.config.read_only_option is ReadOnlyOption.LEASE_BASED
+    if lease_based or r.tracker.is_singleton():
+        _send_read_index_response(r, m, r.log.committed)
     elif len(r.read_only) < MAX_WAITING_READS:
         # The current commit index is sufficient, because it covers all writes that were
         # acknowledged before the read arrived.
         r.read_only.add(m, r.log.committed)
-        r.read_only.acknowledge(r.id, r.read_only.context())
+        r.read_only.acknowledge(r.id, r.read_only.heartbeat_context())
         broadcast_heartbeat(r)
 
 
@@ -63,23 +63,23 @@ def on_heartbeat_response(r: Raft, m: Message) -> None:
     if r.config.read_only_option is not ReadOnlyOption.SAFE or not m.context:
         return
     r.read_only.acknowledge(m.from_, m.context)
-    answer_confirmed(r)
+    respond_to_confirmed_reads(r)
 
 
-def answer_confirmed(r: Raft) -> None:
+def respond_to_confirmed_reads(r: Raft) -> None:
     """Respond to the reads that a quorum has confirmed.
 
     This is also called after a configuration change, because the confirmations so far may be enough
     for the new quorum.
     """
-    for read in r.read_only.confirmed(r.tracker.config):
-        _answer(r, read.request, read.index)
+    for read in r.read_only.pop_confirmed(r.tracker.config):
+        _send_read_index_response(r, read.request, read.index)
 
 
-def _answer(r: Raft, request: Message, index: Index) -> None:
+def _send_read_index_response(r: Raft, request: Message, index: Index) -> None:
     """Send the read index to the requesting member.
 
-    If that is this member, keep it for ``RawNode.take_reads``.
+    If that is this member, keep it for ``RawNode.take_read_states``.
     """
     assert index <= r.log.committed, (index, r.log.committed)
     if request.from_ in (NONE, r.id):
@@ -91,7 +91,7 @@ def _answer(r: Raft, request: Message, index: Index) -> None:
 
 
 def on_read_index_response(r: Raft, m: Message) -> None:
-    """Keep the leader's response to this member's read for ``RawNode.take_reads``."""
+    """Keep the leader's response to this member's read for ``RawNode.take_read_states``."""
     if len(m.entries) != 1:
         r.logger.error(
             f"{r.id:x} invalid format of MsgReadIndexResp from {m.from_:x}, "

@@ -6,7 +6,7 @@ from __future__ import annotations
 from kvorum.common.types import Index, MemberID
 from kvorum.member.raft import reads
 from kvorum.member.raft.core import Raft
-from kvorum.member.raft.errors import InvariantViolation
+from kvorum.member.raft.errors import InvariantViolationError
 from kvorum.member.raft.progress import Progress, ProgressState
 from kvorum.member.raft.sizes import payload_size
 from kvorum.member.raft.types import NO_INDEX, NONE, Entry, EntryID, Message, MsgType, StateType
@@ -19,15 +19,15 @@ def broadcast_append(r: Raft) -> None:
             send_append(r, member)
 
 
-def send_append(r: Raft, to: MemberID, *, if_empty: bool = True) -> bool:
+def send_append(r: Raft, to: MemberID, *, send_if_empty: bool = True) -> bool:
     """Send ``to`` its missing entries, or a snapshot if these entries are compacted.
 
-    A member that has all entries gets an empty append with the commit index, unless ``if_empty`` is
+    A member that has all entries gets an empty append with the commit index, unless ``send_if_empty`` is
     false. Returns whether a message was sent. Nothing is sent while the member's progress is
     paused.
     """
     pr = r.tracker.progress[to]
-    if pr.paused():
+    if pr.is_paused():
         return False
     log = r.log
     prev = Index(pr.next - 1)
@@ -39,9 +39,9 @@ def send_append(r: Raft, to: MemberID, *, if_empty: bool = True) -> bool:
     entries: list[Entry] = []
     # If the window is full, send an empty append. If all appends in the window were lost, the
     # member rejects this one, which tells the leader to send them again.
-    if pr.state is not ProgressState.REPLICATE or not pr.inflights.full():
+    if pr.state is not ProgressState.REPLICATE or not pr.inflights.is_full():
         entries = log.entries_from(pr.next, r.config.max_size_per_msg)
-    if not entries and not if_empty:
+    if not entries and not send_if_empty:
         return False
     # ``prev`` identifies the entry before these, which the member checks.
     assert not entries or entries[0].index == pr.next, (entries[0].index, pr.next)
@@ -57,7 +57,7 @@ def send_append(r: Raft, to: MemberID, *, if_empty: bool = True) -> bool:
     )
     # Counting takes time on every append, so skip it if there is no limit.
     size = payload_size(entries) if r.config.max_inflight_bytes else 0
-    pr.sent_entries(len(entries), size)
+    pr.record_sent_entries(len(entries), size)
     pr.sent_commit = log.committed
     return True
 
@@ -71,7 +71,7 @@ def _send_snapshot(r: Raft, to: MemberID, pr: Progress) -> bool:
     snapshot = r.log.storage.snapshot()
     # Entries are compacted only after a snapshot has replaced them.
     if snapshot.is_empty():
-        raise InvariantViolation("need non-empty snapshot")
+        raise InvariantViolationError("need non-empty snapshot")
     meta = snapshot.metadata
     r.logger.debug(
         f"{r.id:x} [firstindex: {r.log.first_index()}, commit: {r.log.committed}] sent "
@@ -90,7 +90,7 @@ def maybe_commit(r: Raft) -> bool:
     stored an older entry, a later leader could still replace it (section 5.4.2, figure 8).
     """
     assert r.state is StateType.LEADER, r.state
-    return r.log.maybe_commit(EntryID(r.term, r.tracker.committed()))
+    return r.log.maybe_commit(EntryID(r.term, r.tracker.committed_index()))
 
 
 # --- responses from members
@@ -100,17 +100,17 @@ def on_append_response(r: Raft, m: Message, pr: Progress) -> None:
     """Handle the response to an append, from another member or from this leader's own disk."""
     pr.recent_active = True
     if m.reject:
-        _on_rejection(r, m, pr)
+        _on_append_rejected(r, m, pr)
         return
     # A repeated acknowledgement does not increase ``match``. But if it answers a probe, it confirms
     # that the logs match there, so replication can start.
-    probe_answered = pr.state is ProgressState.PROBE and pr.match == m.index
-    if not pr.maybe_update(m.index) and not probe_answered:
+    probe_acked = pr.state is ProgressState.PROBE and pr.match == m.index
+    if not pr.maybe_update_match(m.index) and not probe_acked:
         return
-    _advance_flow(r, m, pr)
+    _on_append_accepted(r, m, pr)
     if maybe_commit(r):
         if r.pending_reads:
-            reads.on_commit(r)
+            reads.release_pending_reads(r)
         # Followers apply an entry only after they learn that it is committed.
         broadcast_append(r)
     elif m.from_ != r.id and pr.can_bump_commit(r.log.committed):
@@ -118,7 +118,7 @@ def on_append_response(r: Raft, m: Message, pr: Progress) -> None:
         send_append(r, m.from_)
     if m.from_ != r.id:
         # There is space in the window again, so fill it.
-        while send_append(r, m.from_, if_empty=False):
+        while send_append(r, m.from_, send_if_empty=False):
             pass
         # The future leader now has the whole log and can campaign (thesis, section 3.10).
         if m.from_ == r.lead_transferee and r.log.last_index() == pr.match:
@@ -126,7 +126,7 @@ def on_append_response(r: Raft, m: Message, pr: Progress) -> None:
             r.send(Message(MsgType.TIMEOUT_NOW, to=m.from_))
 
 
-def _advance_flow(r: Raft, m: Message, pr: Progress) -> None:
+def _on_append_accepted(r: Raft, m: Message, pr: Progress) -> None:
     """Handle an accepted append: free its place in the window, or start to replicate."""
     if pr.state is ProgressState.PROBE:
         # A slow disk acknowledges old entries after a snapshot has arrived. Unlike etcd, keep
@@ -135,7 +135,7 @@ def _advance_flow(r: Raft, m: Message, pr: Progress) -> None:
         if not is_outdated:
             pr.become_replicate()
     elif pr.state is ProgressState.REPLICATE:
-        pr.inflights.free_to(m.index)
+        pr.inflights.free_up_to(m.index)
     elif pr.match + 1 >= r.log.first_index():
         # The member may have received a different snapshot than the one from this leader. That is
         # enough if this log still has all entries after it.
@@ -147,7 +147,7 @@ def _advance_flow(r: Raft, m: Message, pr: Progress) -> None:
         pr.become_replicate()
 
 
-def _on_rejection(r: Raft, m: Message, pr: Progress) -> None:
+def _on_append_rejected(r: Raft, m: Message, pr: Progress) -> None:
     """Move back to where the logs may match, with as few probes as possible.
 
     The member's hint is the index and term of one of its own entries. Terms never decrease along a
@@ -172,7 +172,7 @@ def _on_rejection(r: Raft, m: Message, pr: Progress) -> None:
     # Without a term, the member's log is empty, or its entry at the hint is compacted.
     if m.log_term:
         hint = r.log.find_conflict_by_term(hint, m.log_term).index
-    if pr.maybe_decrease(m.index, hint):
+    if pr.maybe_decrease_next(m.index, hint):
         r.logger.debug(f"{r.id:x} decreased progress of {m.from_:x} to [{pr}]")
         if pr.state is ProgressState.REPLICATE:
             # The appends in flight after this one will also be rejected.
@@ -235,9 +235,9 @@ def on_transfer_leader(r: Raft, m: Message, pr: Progress) -> None:
                 f"ignores request to same node {to:x}"
             )
             return
-        earlier, r.lead_transferee = r.lead_transferee, NONE
+        previous, r.lead_transferee = r.lead_transferee, NONE
         r.logger.info(
-            f"{r.id:x} [term {r.term}] abort previous transferring leadership to {earlier:x}"
+            f"{r.id:x} [term {r.term}] abort previous transferring leadership to {previous:x}"
         )
     if to == r.id:
         r.logger.debug(f"{r.id:x} is already leader. Ignored transferring leadership to self")

@@ -32,13 +32,13 @@ def entries_size(entries: Sequence[Entry]) -> int:
     """Return the encoded size of consecutive entries, in bytes."""
     count = len(entries)
     if count > 4:
-        size = _uniform_size(entries, count)
+        size = _compute_uniform_entries_size(entries, count)
         if size:
             return size
     return sum([entry_size(entry) for entry in entries])
 
 
-def _uniform_size(entries: Sequence[Entry], count: int) -> int:
+def _compute_uniform_entries_size(entries: Sequence[Entry], count: int) -> int:
     """Return the encoded size of normal entries from one term whose varints have equal lengths.
 
     Returns 0 for all other entries, which must be counted one by one.
@@ -60,7 +60,9 @@ def payload_size(entries: Sequence[Entry]) -> int:
     return sum([len(entry.data) for entry in entries])
 
 
-def take(entries: list[Entry], start: int, stop: int, max_size: int) -> list[Entry]:
+def slice_entries_by_size(
+    entries: list[Entry], start: int, stop: int, max_size: int
+) -> list[Entry]:
     """Return a copy of the longest prefix of ``entries[start:stop]`` that fits into ``max_size``
     bytes.
 
@@ -70,23 +72,23 @@ def take(entries: list[Entry], start: int, stop: int, max_size: int) -> list[Ent
     assert 0 <= start <= stop <= len(entries), (start, stop, len(entries))
     if max_size >= NO_LIMIT or stop - start <= 1:
         return entries[start:stop]
-    taken: list[Entry] = []
+    result: list[Entry] = []
     while start < stop:
-        page = entries[start : min(stop, start + _PAGE)]
+        page = entries[start : min(stop, start + _ENTRIES_PER_PAGE)]
         size = entries_size(page)
         # The limit is reached within this page.
         if size > max_size:
-            return taken + _prefix(page, max_size, at_least=0 if taken else 1)
+            return result + _take_prefix_by_size(page, max_size, min_count=0 if result else 1)
         # Usually everything fits, and there is no need for another copy.
-        if not taken and start + _PAGE >= stop:
+        if not result and start + _ENTRIES_PER_PAGE >= stop:
             return page
-        taken += page
+        result += page
         max_size -= size
-        start += _PAGE
-    return taken
+        start += _ENTRIES_PER_PAGE
+    return result
 
 
-_PAGE: Final = 256
+_ENTRIES_PER_PAGE: Final = 256
 """How many entries are counted at a time.
 
 The server limits an append to 64 KiB, so with larger pages most entries would be counted
@@ -94,12 +96,12 @@ unnecessarily.
 """
 
 
-def _prefix(entries: list[Entry], max_size: int, at_least: int) -> list[Entry]:
-    """Return the longest prefix that fits into ``max_size`` bytes, but at least ``at_least``
+def _take_prefix_by_size(entries: list[Entry], max_size: int, min_count: int) -> list[Entry]:
+    """Return the longest prefix that fits into ``max_size`` bytes, but at least ``min_count``
     entries."""
     size = 0
     for count, entry in enumerate(entries):
         size += entry_size(entry)
-        if size > max_size and count >= at_least:
+        if size > max_size and count >= min_count:
             return entries[:count]
     return entries

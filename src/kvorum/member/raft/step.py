@@ -12,14 +12,14 @@ from typing import Final
 
 from kvorum.member.raft import election, following, heartbeat, membership, reads, replication
 from kvorum.member.raft.core import Raft
-from kvorum.member.raft.election import Campaign
-from kvorum.member.raft.errors import ProposalDropped
+from kvorum.member.raft.election import CampaignType
+from kvorum.member.raft.errors import ProposalDroppedError
 from kvorum.member.raft.progress import Progress
 from kvorum.member.raft.read_only import ReadOnlyOption
 from kvorum.member.raft.types import NONE, Message, MsgType, StateType
 
 MessageHandler = Callable[[Raft, Message], None]
-MemberHandler = Callable[[Raft, Message, Progress], None]
+ProgressMessageHandler = Callable[[Raft, Message, Progress], None]
 
 
 def step(r: Raft, m: Message) -> None:
@@ -38,21 +38,21 @@ def step(r: Raft, m: Message) -> None:
             return
     kind = m.type
     state = r.state
-    handler = _ANY_ROLE.get(kind) or _BY_ROLE[state].get(kind)
+    handler = _COMMON_HANDLERS.get(kind) or _HANDLERS_BY_ROLE[state].get(kind)
     if handler is not None:
         handler(r, m)
     elif state is StateType.LEADER:
-        _from_member(r, m)
+        _dispatch_with_progress(r, m)
 
 
-def _from_member(r: Raft, m: Message) -> None:
+def _dispatch_with_progress(r: Raft, m: Message) -> None:
     """Let a leader handle a member's message. The handler also receives the member's progress."""
     progress = r.tracker.progress.get(m.from_)
     if progress is None:
         # The member was removed while its response was on the way.
         r.logger.debug(f"{r.id:x} no progress available for {m.from_:x}")
         return
-    handler = _LEADER_FROM_MEMBER.get(m.type)
+    handler = _LEADER_PROGRESS_HANDLERS.get(m.type)
     if handler is not None:
         handler(r, m, progress)
 
@@ -69,16 +69,16 @@ def _enter_newer_term(r: Raft, m: Message) -> bool:
     if kind in (MsgType.VOTE, MsgType.PRE_VOTE):
         if r.is_abstaining:
             # A new term would hide that this member's own term was rolled back.
-            r.logger.info(election.describe_request(r, m, "ignored") + ": abstaining")
+            r.logger.info(election.format_vote_log_line(r, m, "ignored") + ": abstaining")
             return False
         forced = m.context == election.TRANSFER_CONTEXT
-        if not forced and election.in_lease(r, m.from_):
+        if not forced and election.is_in_leader_lease(r, m.from_):
             # While this member hears from a leader, it does not grant votes and does not enter a
             # candidate's term. Otherwise, a removed member that does not know about its removal
             # could depose the leader (thesis, section 4.2.3).
             remaining = r.config.election_tick - r.election_elapsed
             r.logger.info(
-                election.describe_request(r, m, "ignored")
+                election.format_vote_log_line(r, m, "ignored")
                 + f": lease is not expired (remaining ticks: {remaining})"
             )
             return False
@@ -91,18 +91,18 @@ def _enter_newer_term(r: Raft, m: Message) -> bool:
         f"{m.from_:x} [term: {m.term}]"
     )
     # A candidate in the newer term is not its leader yet.
-    r.become_follower(m.term, m.from_ if kind in _FROM_LEADER else NONE)
+    r.become_follower(m.term, m.from_ if kind in _MSGS_FROM_LEADER else NONE)
     return True
 
 
-_FROM_LEADER: Final = frozenset({MsgType.APP, MsgType.HEARTBEAT, MsgType.SNAP})
+_MSGS_FROM_LEADER: Final = frozenset({MsgType.APP, MsgType.HEARTBEAT, MsgType.SNAP})
 
 
 def _on_older_term(r: Raft, m: Message) -> None:
     """Respond to a message from an earlier term, or ignore it."""
     kind = m.type
-    guarded = r.config.check_quorum or r.config.pre_vote
-    if guarded and kind in (MsgType.HEARTBEAT, MsgType.APP):
+    must_respond = r.config.check_quorum or r.config.pre_vote
+    if must_respond and kind in (MsgType.HEARTBEAT, MsgType.APP):
         # The message is late, or comes from a leader that was disconnected and is still in an older
         # term. With check-quorum or pre-vote, vote requests from this member may not raise that
         # leader's term. This response must do so. Otherwise, this member could neither follow that
@@ -112,7 +112,7 @@ def _on_older_term(r: Raft, m: Message) -> None:
         # The response raises the candidate's term to this member's term. Without it, there might
         # never be a leader, for example if this member has the higher term and the candidate has
         # the longer log.
-        r.logger.info(election.describe_request(r, m, "rejected"))
+        r.logger.info(election.format_vote_log_line(r, m, "rejected"))
         r.send(Message(MsgType.PRE_VOTE_RESP, to=m.from_, term=r.term, reject=True))
     else:
         r.logger.info(
@@ -124,17 +124,17 @@ def _on_older_term(r: Raft, m: Message) -> None:
 # --- handlers for a single role
 
 
-def _no_leader(r: Raft, m: Message) -> None:
+def _reject_leaderless_proposal(r: Raft, m: Message) -> None:
     """Refuse a proposal because there is no leader."""
     r.logger.info(f"{r.id:x} no leader at term {r.term}; dropping proposal")
-    raise ProposalDropped
+    raise ProposalDroppedError
 
 
 def _forward_proposal(r: Raft, m: Message) -> None:
     """Forward a proposal to the leader. Raises ProposalDropped if there is none."""
     if r.lead == NONE:
-        _no_leader(r, m)
-    _forward(r, m)
+        _reject_leaderless_proposal(r, m)
+    _forward_to_leader(r, m)
 
 
 def _forward_or_drop(r: Raft, m: Message) -> None:
@@ -143,46 +143,46 @@ def _forward_or_drop(r: Raft, m: Message) -> None:
     The sender is expected to retry.
     """
     if r.lead == NONE:
-        what = "index reading" if m.type is MsgType.READ_INDEX else "leader transfer"
-        r.logger.info(f"{r.id:x} no leader at term {r.term}; dropping {what} msg")
+        description = "index reading" if m.type is MsgType.READ_INDEX else "leader transfer"
+        r.logger.info(f"{r.id:x} no leader at term {r.term}; dropping {description} msg")
     else:
-        _forward(r, m)
+        _forward_to_leader(r, m)
 
 
-def _forward(r: Raft, m: Message) -> None:
+def _forward_to_leader(r: Raft, m: Message) -> None:
     """Forward ``m`` to the leader, keeping the original sender so that the leader can respond to
     it."""
     # This must be a copy, because ``send`` sets fields and the caller may still use ``m``. Without
     # ``from_``, the leader would send the response to this member even if another member had
     # forwarded the read here.
-    copy = Message(m.type, to=r.lead, from_=m.from_, entries=m.entries, context=m.context)
-    r.send(copy)
+    forwarded = Message(m.type, to=r.lead, from_=m.from_, entries=m.entries, context=m.context)
+    r.send(forwarded)
 
 
-def _as_follower(handle: MessageHandler) -> MessageHandler:
-    """Wrap ``handle`` for a follower, whose election timeout restarts with each message from the
+def _wrap_follower_handler(handler: MessageHandler) -> MessageHandler:
+    """Wrap ``handler`` for a follower, whose election timeout restarts with each message from the
     leader."""
 
-    def handler(r: Raft, m: Message) -> None:
+    def wrapper(r: Raft, m: Message) -> None:
         # The leader is alive, so there is no reason to campaign.
         r.election_elapsed = 0
         r.lead = m.from_
-        handle(r, m)
+        handler(r, m)
 
-    return handler
+    return wrapper
 
 
-def _stepping_down(handle: MessageHandler) -> MessageHandler:
-    """Wrap ``handle`` for a candidate, which first becomes a follower.
+def _wrap_with_step_down(handler: MessageHandler) -> MessageHandler:
+    """Wrap ``handler`` for a candidate, which first becomes a follower.
 
     The message shows that another member has won the election in this term (section 5.2).
     """
 
-    def handler(r: Raft, m: Message) -> None:
+    def wrapper(r: Raft, m: Message) -> None:
         r.become_follower(m.term, m.from_)
-        handle(r, m)
+        handler(r, m)
 
-    return handler
+    return wrapper
 
 
 def _on_timeout_now(r: Raft, m: Message) -> None:
@@ -193,7 +193,7 @@ def _on_timeout_now(r: Raft, m: Message) -> None:
     # This member can campaign without waiting for its election timeout (thesis, section 3.10). A
     # pre-vote is unnecessary, because the leader itself requested the election and is not disrupted
     # by it.
-    election.campaign_for(r, Campaign.TRANSFER)
+    election.campaign_if_eligible(r, CampaignType.TRANSFER)
 
 
 def _ignore_timeout_now(r: Raft, m: Message) -> None:
@@ -221,26 +221,26 @@ def forget_leader(r: Raft) -> None:
 
 # --- the tables
 
-_ANY_ROLE: Final[dict[MsgType, MessageHandler]] = {
+_COMMON_HANDLERS: Final[dict[MsgType, MessageHandler]] = {
     MsgType.VOTE: election.on_vote_request,
     MsgType.PRE_VOTE: election.on_vote_request,
 }
 
 # These handlers are the same for candidates and pre-candidates.
-_CANDIDATE: Final[dict[MsgType, MessageHandler]] = {
-    MsgType.PROP: _no_leader,
-    MsgType.APP: _stepping_down(following.on_append),
-    MsgType.HEARTBEAT: _stepping_down(following.on_heartbeat),
-    MsgType.SNAP: _stepping_down(following.on_snapshot),
+_CANDIDATE_HANDLERS: Final[dict[MsgType, MessageHandler]] = {
+    MsgType.PROP: _reject_leaderless_proposal,
+    MsgType.APP: _wrap_with_step_down(following.on_append),
+    MsgType.HEARTBEAT: _wrap_with_step_down(following.on_heartbeat),
+    MsgType.SNAP: _wrap_with_step_down(following.on_snapshot),
     MsgType.TIMEOUT_NOW: _ignore_timeout_now,
 }
 
-_BY_ROLE: Final[dict[StateType, dict[MsgType, MessageHandler]]] = {
+_HANDLERS_BY_ROLE: Final[dict[StateType, dict[MsgType, MessageHandler]]] = {
     StateType.FOLLOWER: {
         MsgType.PROP: _forward_proposal,
-        MsgType.APP: _as_follower(following.on_append),
-        MsgType.HEARTBEAT: _as_follower(following.on_heartbeat),
-        MsgType.SNAP: _as_follower(following.on_snapshot),
+        MsgType.APP: _wrap_follower_handler(following.on_append),
+        MsgType.HEARTBEAT: _wrap_follower_handler(following.on_heartbeat),
+        MsgType.SNAP: _wrap_follower_handler(following.on_snapshot),
         MsgType.TRANSFER_LEADER: _forward_or_drop,
         MsgType.TIMEOUT_NOW: _on_timeout_now,
         MsgType.READ_INDEX: _forward_or_drop,
@@ -248,15 +248,18 @@ _BY_ROLE: Final[dict[StateType, dict[MsgType, MessageHandler]]] = {
     },
     # Each state counts only its own kind of vote, because a candidate may still receive late
     # pre-votes.
-    StateType.PRE_CANDIDATE: {**_CANDIDATE, MsgType.PRE_VOTE_RESP: election.on_vote_response},
-    StateType.CANDIDATE: {**_CANDIDATE, MsgType.VOTE_RESP: election.on_vote_response},
+    StateType.PRE_CANDIDATE: {
+        **_CANDIDATE_HANDLERS,
+        MsgType.PRE_VOTE_RESP: election.on_vote_response,
+    },
+    StateType.CANDIDATE: {**_CANDIDATE_HANDLERS, MsgType.VOTE_RESP: election.on_vote_response},
     StateType.LEADER: {
         MsgType.PROP: lambda r, m: membership.propose(r, m.entries),
         MsgType.READ_INDEX: reads.on_read_index,
     },
 }
 
-_LEADER_FROM_MEMBER: Final[dict[MsgType, MemberHandler]] = {
+_LEADER_PROGRESS_HANDLERS: Final[dict[MsgType, ProgressMessageHandler]] = {
     MsgType.APP_RESP: replication.on_append_response,
     MsgType.HEARTBEAT_RESP: replication.on_heartbeat_response,
     MsgType.TRANSFER_LEADER: replication.on_transfer_leader,
@@ -273,7 +276,7 @@ def tick(r: Raft) -> None:
         _tick_leader(r)
         return
     r.election_elapsed += 1
-    if r.election_elapsed >= r.randomized_election_timeout and r.promotable():
+    if r.election_elapsed >= r.randomized_election_timeout and r.can_campaign():
         r.election_elapsed = 0
         election.campaign(r)
 

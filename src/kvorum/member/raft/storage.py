@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 from kvorum.common.types import Index, Term
 from kvorum.member.raft.errors import (
-    InvariantViolation,
-    LogCompacted,
-    LogUnavailable,
-    SnapshotOutOfDate,
+    InvariantViolationError,
+    LogCompactedError,
+    LogUnavailableError,
+    SnapshotOutOfDateError,
 )
-from kvorum.member.raft.sizes import take
+from kvorum.member.raft.sizes import slice_entries_by_size
 from kvorum.member.raft.types import (
     EMPTY_HARD_STATE,
     NO_INDEX,
@@ -51,13 +51,13 @@ class MemoryStorage:
         """
         first = self._first
         if lo < first:
-            raise LogCompacted
+            raise LogCompactedError
         # Raft requests only entries that it knows to be stored.
         if hi > first + len(self._entries):
-            raise InvariantViolation(
+            raise InvariantViolationError(
                 f"entries' hi({hi}) is out of bound lastindex({self.last_index()})"
             )
-        return take(self._entries, lo - first, hi - first, max_size)
+        return slice_entries_by_size(self._entries, lo - first, hi - first, max_size)
 
     def term(self, index: Index) -> Term:
         """Return the term at ``index``. Raises LogCompacted or LogUnavailable."""
@@ -67,9 +67,9 @@ class MemoryStorage:
             # it.
             if offset == -1:
                 return self._base_term
-            raise LogCompacted
+            raise LogCompactedError
         if offset >= len(self._entries):
-            raise LogUnavailable
+            raise LogUnavailableError
         return self._entries[offset].term
 
     def first_index(self) -> Index:
@@ -87,10 +87,10 @@ class MemoryStorage:
     def apply_snapshot(self, snapshot: Snapshot) -> None:
         """Replace everything with ``snapshot``. Raises SnapshotOutOfDate if it is not newer."""
         meta = snapshot.metadata
-        held = self._snapshot.metadata.index
+        current_index = self._snapshot.metadata.index
         # At index 0 there is no log yet. A new member can receive its first configuration this way.
-        if held != NO_INDEX and held >= meta.index:
-            raise SnapshotOutOfDate
+        if current_index != NO_INDEX and current_index >= meta.index:
+            raise SnapshotOutOfDateError
         # Drop all entries, including those after the snapshot, because they may come from a
         # different leader than the snapshot.
         self._snapshot = snapshot
@@ -106,14 +106,14 @@ class MemoryStorage:
         By default, the previous snapshot's configuration is kept. Raises SnapshotOutOfDate if the
         previous snapshot is not older.
         """
-        held = self._snapshot.metadata
-        if index <= held.index:
-            raise SnapshotOutOfDate
+        current = self._snapshot.metadata
+        if index <= current.index:
+            raise SnapshotOutOfDateError
         if index > self.last_index():
-            raise InvariantViolation(
+            raise InvariantViolationError(
                 f"snapshot {index} is out of bound lastindex({self.last_index()})"
             )
-        conf_state = held.conf_state if conf_state is None else conf_state
+        conf_state = current.conf_state if conf_state is None else conf_state
         meta = SnapshotMetadata(conf_state, index, self.term(index))
         self._snapshot = self._snapshot._replace(data=data, metadata=meta)
         return self._snapshot
@@ -125,9 +125,9 @@ class MemoryStorage:
         remaining entries, because the list moves them to its front.
         """
         if index < self._first:
-            raise LogCompacted
+            raise LogCompactedError
         if index > self.last_index():
-            raise InvariantViolation(
+            raise InvariantViolationError(
                 f"compact {index} is out of bound lastindex({self.last_index()})"
             )
         # Read the term before the entry is deleted.
@@ -146,12 +146,12 @@ class MemoryStorage:
         first, last = entries[0].index, entries[-1].index
         assert last == first + len(entries) - 1, (first, last, len(entries))
         offset = first - self._first
-        held = self._entries
-        if offset == len(held):
-            held.extend(entries)
+        stored = self._entries
+        if offset == len(stored):
+            stored.extend(entries)
             return
-        if offset > len(held):
-            raise InvariantViolation(
+        if offset > len(stored):
+            raise InvariantViolationError(
                 f"missing log entry [last: {self.last_index()}, append at: {entries[0].index}]"
             )
         # Only applied entries are compacted, so these cannot differ from them.
@@ -159,4 +159,4 @@ class MemoryStorage:
             entries = entries[-offset:]
             offset = 0
         if entries:
-            held[offset:] = entries
+            stored[offset:] = entries

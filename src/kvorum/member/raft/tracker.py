@@ -6,15 +6,20 @@ from typing import NamedTuple
 
 from kvorum.common.types import Index, MemberID
 from kvorum.member.raft.progress import Inflights, Progress
-from kvorum.member.raft.quorum import VoteResult, format_voters, joint_index, joint_vote
+from kvorum.member.raft.quorum import (
+    VoteResult,
+    compute_joint_quorum_index,
+    format_voters,
+    tally_joint_vote,
+)
 from kvorum.member.raft.types import ConfState
 
-NOBODY: frozenset[MemberID] = frozenset()
+NO_MEMBERS: frozenset[MemberID] = frozenset()
 
 ProgressMap = dict[MemberID, Progress]
 
 
-class TrackedConfig(NamedTuple):
+class MembershipConfig(NamedTuple):
     """The current voters and learners.
 
     If ``outgoing`` is not empty, the configuration is joint, and decisions need a majority of
@@ -27,20 +32,20 @@ class TrackedConfig(NamedTuple):
         voters (1 2), learners (3)                            after leaving it
     """
 
-    voters: frozenset[MemberID] = NOBODY
-    outgoing: frozenset[MemberID] = NOBODY
-    learners: frozenset[MemberID] = NOBODY
-    learners_next: frozenset[MemberID] = NOBODY
+    voters: frozenset[MemberID] = NO_MEMBERS
+    outgoing: frozenset[MemberID] = NO_MEMBERS
+    learners: frozenset[MemberID] = NO_MEMBERS
+    learners_next: frozenset[MemberID] = NO_MEMBERS
     auto_leave: bool = False
 
-    def joint(self) -> bool:
+    def is_joint(self) -> bool:
         return bool(self.outgoing)
 
     def all_voters(self) -> list[MemberID]:
         """Return the voters of both halves, sorted by ID."""
         return sorted(self.voters | self.outgoing)
 
-    def conf_state(self) -> ConfState:
+    def to_conf_state(self) -> ConfState:
         return ConfState(
             voters=tuple(sorted(self.voters)),
             learners=tuple(sorted(self.learners)),
@@ -73,9 +78,9 @@ class ProgressTracker:
         self.max_inflight = max_inflight
         self.max_inflight_bytes = max_inflight_bytes
         self.votes: dict[MemberID, bool] = {}
-        self.switch(TrackedConfig(), {})
+        self.set_config(MembershipConfig(), {})
 
-    def switch(self, config: TrackedConfig, progress: ProgressMap) -> None:
+    def set_config(self, config: MembershipConfig, progress: ProgressMap) -> None:
         """Put ``config`` in force. ``progress`` must contain all of its members."""
         members = config.voters | config.outgoing | config.learners
         assert progress.keys() >= members, (members, progress.keys())
@@ -100,7 +105,7 @@ class ProgressTracker:
         """
         # Entries that a member acknowledged to an earlier leader may be missing from this leader's
         # log.
-        fresh = {
+        progress = {
             member: Progress(
                 match=last if member == self_id else Index(0),
                 next=Index(last + 1),
@@ -109,22 +114,22 @@ class ProgressTracker:
             )
             for member, old in self.progress.items()
         }
-        self.switch(self.config, fresh)
+        self.set_config(self.config, progress)
 
-    def committed(self) -> Index:
+    def committed_index(self) -> Index:
         """Return the highest index that a quorum has acknowledged (figure 2, rules for leaders)."""
         if self._sole_voter is not None:
             return self._sole_voter.match
         # These may include learners, but only voters are counted.
         matched = {member: pr.match for member, pr in self.progress.items()}
-        return Index(joint_index(self.config.voters, self.config.outgoing, matched))
+        return Index(compute_joint_quorum_index(self.config.voters, self.config.outgoing, matched))
 
-    def quorum_active(self) -> bool:
+    def is_quorum_active(self) -> bool:
         """Whether a quorum has responded since ``heartbeat.check_quorum`` last reset the flags."""
         active = {
             member: pr.recent_active for member, pr in self.progress.items() if not pr.is_learner
         }
-        return self._result(active) is VoteResult.WON
+        return self._compute_vote_result(active) is VoteResult.WON
 
     def reset_votes(self) -> None:
         self.votes = {}
@@ -138,7 +143,7 @@ class ProgressTracker:
             if not pr.is_learner and member in self.votes
         ]
         granted = sum(cast)
-        return granted, len(cast) - granted, self._result(self.votes)
+        return granted, len(cast) - granted, self._compute_vote_result(self.votes)
 
-    def _result(self, votes: dict[MemberID, bool]) -> VoteResult:
-        return joint_vote(self.config.voters, self.config.outgoing, votes)
+    def _compute_vote_result(self, votes: dict[MemberID, bool]) -> VoteResult:
+        return tally_joint_vote(self.config.voters, self.config.outgoing, votes)

@@ -27,7 +27,7 @@ NO_TERM: Final = Term(0)
 NO_INDEX: Final = Index(0)
 
 
-class Labelled(IntEnum):
+class LabeledEnum(IntEnum):
     """An enumeration whose values print as in etcd's logs, such as ``MsgVoteResp``.
 
     The values are the numbers used in the wire format.
@@ -35,7 +35,7 @@ class Labelled(IntEnum):
 
     @property
     def label(self) -> str:
-        return _PREFIX[type(self).__name__] + self.name.title().replace("_", "")
+        return _LABEL_PREFIXES[type(self).__name__] + self.name.title().replace("_", "")
 
     def __str__(self) -> str:
         return self.label
@@ -47,7 +47,7 @@ class Labelled(IntEnum):
 
 # Go has no namespaces for constants, so etcd's names begin with their type. Operators search logs
 # for these names, and the recorded runs of etcd's raft (tests/unit/member/raft) contain them.
-_PREFIX: Final = {
+_LABEL_PREFIXES: Final = {
     "EntryType": "Entry",
     "MsgType": "Msg",
     "StateType": "State",
@@ -57,7 +57,7 @@ _PREFIX: Final = {
 }
 
 
-class EntryType(Labelled):
+class EntryType(LabeledEnum):
     """The kind of data in an entry."""
 
     NORMAL = 0
@@ -65,7 +65,7 @@ class EntryType(Labelled):
     CONF_CHANGE_V2 = 2
 
 
-class MsgType(Labelled):
+class MsgType(LabeledEnum):
     """The type of a message: what it requests, or which request it responds to.
 
     Those in ``LOCAL_MSGS`` only reserve their numbers.
@@ -125,7 +125,7 @@ RESPONSE_MSGS: Final = frozenset(
 """Responses, which ``RawNode.step`` refuses from members that are not in the configuration."""
 
 
-class StateType(Labelled):
+class StateType(LabeledEnum):
     """A member's role (section 5.1 of the Raft paper; pre-candidates: section 9.6 of the
     thesis)."""
 
@@ -135,7 +135,7 @@ class StateType(Labelled):
     PRE_CANDIDATE = 3
 
 
-class ConfChangeType(Labelled):
+class ConfChangeType(LabeledEnum):
     """What a configuration change does to one member. UPDATE_NODE changes only its addresses, which
     the server stores; raft does not know them."""
 
@@ -145,7 +145,7 @@ class ConfChangeType(Labelled):
     ADD_LEARNER_NODE = 3
 
 
-class ConfChangeTransition(Labelled):
+class ConfChangeTransition(LabeledEnum):
     """Whether a configuration change uses a joint configuration (thesis, section 4.3).
 
     AUTO uses one only if there are several changes. After AUTO and JOINT_IMPLICIT, the leader
@@ -250,11 +250,11 @@ class ConfState(NamedTuple):
     learners_next: tuple[MemberID, ...] = ()
     auto_leave: bool = False
 
-    def equivalent(self, other: ConfState) -> bool:
+    def is_equivalent(self, other: ConfState) -> bool:
         """Whether both configurations have the same members in the same roles, in any order."""
-        return self._sorted() == other._sorted()
+        return self._normalize() == other._normalize()
 
-    def _sorted(self) -> tuple[list[MemberID], ...]:
+    def _normalize(self) -> tuple[list[MemberID], ...]:
         return (
             sorted(self.voters),
             sorted(self.learners),
@@ -346,7 +346,7 @@ AnyConfChange = ConfChange | ConfChangeV2
 
 
 # When compiled by mypyc, messages have no ``__dict__`` that could list their fields.
-_FIELDS: Final = (
+_MESSAGE_FIELDS: Final = (
     "commit",
     "context",
     "entries",
@@ -408,26 +408,29 @@ class Message:
         self.context = context
 
     def __repr__(self) -> str:
-        shown = ", ".join(_nonzero_fields(self))
-        return f"Message({self.from_:x}->{self.to:x} {self.type} term={self.term}, {shown})"
+        fields = ", ".join(_format_nonzero_fields(self))
+        return f"Message({self.from_:x}->{self.to:x} {self.type} term={self.term}, {fields})"
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Message):
             return NotImplemented
-        return all(_field(self, name) == _field(other, name) for name in _FIELDS)
+        return all(
+            _get_comparable_field(self, name) == _get_comparable_field(other, name)
+            for name in _MESSAGE_FIELDS
+        )
 
     __hash__ = None  # type: ignore[assignment]  # mutable
 
 
-def _field(message: Message, name: str) -> object:
+def _get_comparable_field(message: Message, name: str) -> object:
     # One side may have the default, a tuple, and the other an empty list.
     value = getattr(message, name)
     return list(value) if name == "entries" else value
 
 
-def _nonzero_fields(message: Message) -> Iterable[str]:
+def _format_nonzero_fields(message: Message) -> Iterable[str]:
     """Yield the fields that are set, as text, except those that `repr` always shows."""
-    head = ("from_", "to", "type", "term")
-    for name in _FIELDS:
-        if name not in head and (value := getattr(message, name)):
+    always_shown = ("from_", "to", "type", "term")
+    for name in _MESSAGE_FIELDS:
+        if name not in always_shown and (value := getattr(message, name)):
             yield f"{name}={value!r}"

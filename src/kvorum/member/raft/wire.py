@@ -11,17 +11,17 @@ from typing import Final
 
 from kvorum.member.raft.errors import DecodeError
 
-_VARINT, _BYTES = 0, 2
-_FIXED: Final = {1: 8, 5: 4}  # size in bytes by wire type
+_WIRE_VARINT, _WIRE_BYTES = 0, 2
+_FIXED_SIZES: Final = {1: 8, 5: 4}  # size in bytes by wire type
 _MASK64: Final = (1 << 64) - 1
 
 
-def varint(value: int) -> bytes:
+def encode_varint(value: int) -> bytes:
     """Encode ``value`` (0 to 2**64 - 1) in groups of seven bits, lowest first."""
-    # A negative index into ``_SMALL`` would return the wrong byte.
+    # A negative index into ``_ONE_BYTE_VARINTS`` would return the wrong byte.
     assert value >= 0, value
     if value < 0x80:
-        return _SMALL[value]
+        return _ONE_BYTE_VARINTS[value]
     # Member IDs take up to ten bytes. Joining ten separate pieces would take three times as long.
     out = bytearray()
     while value >= 0x80:
@@ -31,7 +31,7 @@ def varint(value: int) -> bytes:
     return bytes(out)
 
 
-_SMALL: Final = tuple(bytes((value,)) for value in range(0x80))
+_ONE_BYTE_VARINTS: Final = tuple(bytes((value,)) for value in range(0x80))
 
 
 def read_varint(buf: bytes, pos: int, end: int) -> tuple[int, int]:
@@ -56,7 +56,7 @@ WireField = tuple[int, int, int, int]
 content."""
 
 
-def fields(buf: bytes, pos: int, end: int) -> Iterator[WireField]:
+def iter_fields(buf: bytes, pos: int, end: int) -> Iterator[WireField]:
     """Iterate over the fields in ``buf[pos:end]``. The content of a varint is empty.
 
     Raises DecodeError if the bytes are not a valid protobuf message.
@@ -70,19 +70,19 @@ def fields(buf: bytes, pos: int, end: int) -> Iterator[WireField]:
         # at least 1.
         if tag < 8:
             raise DecodeError("field number 0")
-        wire = tag & 7
-        if wire == _VARINT:
+        wire_type = tag & 7
+        if wire_type == _WIRE_VARINT:
             value, pos = read_varint(buf, pos, end)
             yield tag >> 3, value, pos, pos
             continue
-        if wire == _BYTES:
+        if wire_type == _WIRE_BYTES:
             length, start = read_varint(buf, pos, end)
             pos = start + length
-        elif wire in _FIXED:
+        elif wire_type in _FIXED_SIZES:
             start = pos
-            pos += _FIXED[wire]
+            pos += _FIXED_SIZES[wire_type]
         else:
-            raise DecodeError(f"wire type {wire} is not supported")
+            raise DecodeError(f"wire type {wire_type} is not supported")
         # Check the length before anybody uses the content, because a slice beyond the end would be
         # too short without raising an error.
         if pos > end:
@@ -90,21 +90,21 @@ def fields(buf: bytes, pos: int, end: int) -> Iterator[WireField]:
         yield tag >> 3, 0, start, pos
 
 
-def uint_field(number: int, value: int) -> bytes:
+def encode_uint_field(number: int, value: int) -> bytes:
     """Encode a varint field with its tag. Like etcd 3.5, this also writes zeros."""
-    return varint(number << 3) + varint(value)
+    return encode_varint(number << 3) + encode_varint(value)
 
 
-def bytes_field(number: int, value: bytes) -> bytes:
+def encode_bytes_field(number: int, value: bytes) -> bytes:
     """Encode a field of bytes with its tag and length, even if it is empty."""
-    return varint(number << 3 | _BYTES) + varint(len(value)) + value
+    return encode_varint(number << 3 | _WIRE_BYTES) + encode_varint(len(value)) + value
 
 
-def read_uints(buf: bytes, value: int, pos: int, end: int) -> list[int]:
+def read_repeated_uints(buf: bytes, value: int, pos: int, end: int) -> list[int]:
     """Return the values that one field adds to a repeated integer.
 
     Protobuf allows either one field per value, or a single field with all values ("packed").
-    ``value``, ``pos`` and ``end`` come from ``fields``: the field's value, and the start and end of
+    ``value``, ``pos`` and ``end`` come from ``iter_fields``: the field's value, and the start and end of
     its content.
     """
     # A field without content has a single value.

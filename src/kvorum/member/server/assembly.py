@@ -2,7 +2,7 @@
 
 Each function creates one group of parts (see `parts`) and receives the groups created before it, so
 no part can be used before it exists. Parts that must call later ones receive methods of
-`Reactions`. That object is created first, and connected to the parts last.
+`EventDispatcher`. That object is created first, and connected to the parts last.
 """
 
 from __future__ import annotations
@@ -15,88 +15,99 @@ from contextlib import ExitStack, contextmanager
 from random import Random
 from typing import Final, NamedTuple
 
-from kvorum.common.config import ServerConfig, compaction_retention
+from kvorum.common.config import ServerConfig, parse_compaction_retention
 from kvorum.common.log import get_logger
-from kvorum.common.telemetry import Telemetry
+from kvorum.common.telemetry import MemberMetrics
 from kvorum.member.alarm import AlarmStore
 from kvorum.member.auth import AuthStore
 from kvorum.member.lease.lessor import Lessor, LessorLimits
 from kvorum.member.membership import RaftCluster
 from kvorum.member.mvcc.store import Store
 from kvorum.member.mvcc.watch.hub import WatchHub, WatchLimits
-from kvorum.member.peer.alone import Alone
+from kvorum.member.peer.alone import NullTransport
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.peer.interface import MakeTransport
+from kvorum.member.peer.interface import TransportFactory
 from kvorum.member.raft.config import Config as RaftConfig
 from kvorum.member.raft.rawnode import RawNode
-from kvorum.member.server.apply.answers import Answers
+from kvorum.member.server.apply.answers import Responder
 from kvorum.member.server.apply.applier import Applier
 from kvorum.member.server.apply.entries import StateMachine
-from kvorum.member.server.apply.users import UserEntries
-from kvorum.member.server.booted import Booted
-from kvorum.member.server.cluster.blame import Blame
-from kvorum.member.server.cluster.cluster_work import ClusterWork
-from kvorum.member.server.cluster.corruption import CheckedServer, CorruptionChecks
-from kvorum.member.server.cluster.departures import Departures
-from kvorum.member.server.cluster.downgrade import Downgrades
-from kvorum.member.server.cluster.handover import HandOver
-from kvorum.member.server.cluster.heartbeats import HeartbeatWatch
-from kvorum.member.server.cluster.host import PeerHost
-from kvorum.member.server.cluster.leadership import Leadership
-from kvorum.member.server.cluster.lease_forward import Leases
-from kvorum.member.server.cluster.members import MemberChanges
-from kvorum.member.server.cluster.peer_hashes import PeerHashes
-from kvorum.member.server.cluster.peerlist import PeerList
-from kvorum.member.server.cluster.to_leader import ToLeader
-from kvorum.member.server.cluster.versions import ClusterVersion, MemberVersions
-from kvorum.member.server.consensus.catchup import CatchUp
+from kvorum.member.server.apply.users import AuthApplier
+from kvorum.member.server.booted import BootState
+from kvorum.member.server.cluster.blame import TimeoutClassifier
+from kvorum.member.server.cluster.cluster_work import ClusterCoordinator
+from kvorum.member.server.cluster.corruption import CorruptionCheckDependencies, CorruptionChecker
+from kvorum.member.server.cluster.departures import PeerExitReportStore
+from kvorum.member.server.cluster.downgrade import DowngradeManager
+from kvorum.member.server.cluster.handover import LeaderTransfer
+from kvorum.member.server.cluster.heartbeats import LateHeartbeatDetector
+from kvorum.member.server.cluster.host import ServerTransportHost
+from kvorum.member.server.cluster.leadership import LeaderTracker
+from kvorum.member.server.cluster.lease_forward import LeaseForwarder
+from kvorum.member.server.cluster.members import MembershipManager
+from kvorum.member.server.cluster.peer_hashes import PeerHashClient
+from kvorum.member.server.cluster.peerlist import TransportPeerUpdater
+from kvorum.member.server.cluster.to_leader import LeaderForwarder
+from kvorum.member.server.cluster.versions import ClusterVersionMonitor, MemberVersionFetcher
+from kvorum.member.server.consensus.catchup import ApplyWaiter
 from kvorum.member.server.consensus.proposer import Proposer
 from kvorum.member.server.consensus.raftnode import RaftNode
-from kvorum.member.server.consensus.reads import LinearizableReads
-from kvorum.member.server.consensus.request import RequestIds
+from kvorum.member.server.consensus.reads import LinearizableReadQueue
+from kvorum.member.server.consensus.request import RequestIdGenerator
 from kvorum.member.server.disk.diskthread import DiskThread
-from kvorum.member.server.disk.kernelsync import KernelSync
-from kvorum.member.server.disk.logwriter import LogWriter
-from kvorum.member.server.kv.header import HeaderWriter
-from kvorum.member.server.kv.longreads import LongReads
-from kvorum.member.server.kv.permissions import Permissions
-from kvorum.member.server.kv.quota import Quota
-from kvorum.member.server.kv.times import WriteTimes
-from kvorum.member.server.parts import Consensus, MemberState, Peers, ServerParts, Upkeep, Users
-from kvorum.member.server.reactions import Reactions
-from kvorum.member.server.repair.checkpoints import Checkpoints
-from kvorum.member.server.repair.history import History
+from kvorum.member.server.disk.kernelsync import AioFileSyncer
+from kvorum.member.server.disk.logwriter import WALWriter
+from kvorum.member.server.kv.header import ResponseHeaderEncoder
+from kvorum.member.server.kv.longreads import ChunkedReadScheduler
+from kvorum.member.server.kv.permissions import PermissionChecker
+from kvorum.member.server.kv.quota import BackendQuota
+from kvorum.member.server.kv.times import WriteLatencyRecorder
+from kvorum.member.server.parts import (
+    AuthComponents,
+    ConsensusComponents,
+    MaintenanceComponents,
+    PeerComponents,
+    ServerComponents,
+    StateComponents,
+)
+from kvorum.member.server.reactions import EventDispatcher
+from kvorum.member.server.repair.checkpoints import ChecksumCheckpointTracker
+from kvorum.member.server.repair.history import ClusterLineageTracker
 from kvorum.member.server.repair.peer_requests import PeerClient
 from kvorum.member.server.repair.records import RecordRepairer
 from kvorum.member.server.repair.service import RepairService
-from kvorum.member.server.repair.startup_check import as_damage, check_small_store, remove_marker
+from kvorum.member.server.repair.startup_check import (
+    check_index_if_store_is_small,
+    remove_unclean_shutdown_marker,
+    wrap_corruption_errors,
+)
 from kvorum.member.server.repair.table_digest import TableDigest
-from kvorum.member.server.sidecar.process import Sidecar
-from kvorum.member.server.sidecar.questions import Questions
-from kvorum.member.server.sidecar.reports import Reporter
+from kvorum.member.server.sidecar.process import SidecarSupervisor
+from kvorum.member.server.sidecar.questions import SidecarIpcHandlers
+from kvorum.member.server.sidecar.reports import ActivityReporter
 from kvorum.member.server.snapshots.install import SnapshotInstaller
-from kvorum.member.server.snapshots.sending import SnapshotSource
-from kvorum.member.server.snapshots.snapshotter import SnapshotTaker
-from kvorum.member.server.upkeep.autocompact import AutoCompactor, policy_for
-from kvorum.member.server.upkeep.compaction import Compactions
-from kvorum.member.server.upkeep.expiry import LeaseExpiry, LeaseTimes
-from kvorum.member.server.upkeep.indexing import Indexing
-from kvorum.member.server.upkeep.late import LateCalls
-from kvorum.member.server.upkeep.metrics import BatchMetrics
+from kvorum.member.server.snapshots.sending import OutgoingSnapshotSource
+from kvorum.member.server.snapshots.snapshotter import RaftSnapshotManager
+from kvorum.member.server.upkeep.autocompact import AutoCompactor, make_compaction_policy
+from kvorum.member.server.upkeep.compaction import CompactionRunner
+from kvorum.member.server.upkeep.expiry import ExpiredLeaseRevoker, LeaseClockStarter
+from kvorum.member.server.upkeep.indexing import IndexFlushScheduler
+from kvorum.member.server.upkeep.late import SlowRequestLogger
+from kvorum.member.server.upkeep.metrics import ApplyMetricsRecorder
 from kvorum.member.server.upkeep.nospace import NoSpaceAlarm
-from kvorum.member.server.upkeep.publisher import Publisher
-from kvorum.member.server.upkeep.steps import SlowSteps
-from kvorum.member.server.upkeep.watches import TimedWatches
-from kvorum.member.server.users.callers import Callers
-from kvorum.member.server.users.logins import Logins
-from kvorum.member.server.users.passwords import Passwords, hash_password
-from kvorum.member.server.users.tokenkinds import TokenKind
+from kvorum.member.server.upkeep.publisher import MemberAttributePublisher
+from kvorum.member.server.upkeep.steps import SlowStepTracker
+from kvorum.member.server.upkeep.watches import InstrumentedWatchHub
+from kvorum.member.server.users.callers import Authenticator
+from kvorum.member.server.users.logins import LoginHandler
+from kvorum.member.server.users.passwords import PasswordHasher, hash_password
+from kvorum.member.server.users.tokenkinds import TokenProviderConfig
 
 MAX_APPEND_BYTES: Final = 64 * 1024
 """Maximum size of the log entries in one append message to a follower, in bytes. A single larger
 entry is still sent. Encoding a message blocks the event loop, so this limits how long it is
 blocked."""
-MAX_APPLIED_BYTES: Final = 128 * 1024
+MAX_APPLY_BATCH_BYTES: Final = 128 * 1024
 """Maximum size of the committed entries that Raft hands over to be applied at once, in bytes. This
 is about 4,000 small entries, which take 20 ms."""
 MAX_INFLIGHT_BYTES: Final = 4 * 1024 * 1024
@@ -107,499 +118,539 @@ more would not make a slow follower faster: the entries would only wait in its q
 lg = get_logger()
 
 
-class Surroundings(NamedTuple):
-    """The inputs for every group of parts: the server's external dependencies, and its `Reactions`.
+class ServerDependencies(NamedTuple):
+    """The inputs for every group of parts: the server's external dependencies, and its `EventDispatcher`.
     Simulations and tests pass other clocks and networks.
 
-    ``ready`` is called once the cluster knows this member's name and client URLs.
+    ``on_ready`` is called once the cluster knows this member's name and client URLs.
     ``make_transport`` creates the connection to the other members. ``http`` sends HTTP requests to
-    them, ``chance`` randomizes election timeouts, and ``unix_time`` returns the seconds since 1970.
+    them, ``rng`` randomizes election timeouts, and ``unix_time`` returns the seconds since 1970.
     """
 
     config: ServerConfig
-    telemetry: Telemetry
+    telemetry: MemberMetrics
     loop: asyncio.AbstractEventLoop
-    booted: Booted
-    reactions: Reactions
-    ready: Callable[[], None]
-    make_transport: MakeTransport
+    boot_state: BootState
+    events: EventDispatcher
+    on_ready: Callable[[], None]
+    make_transport: TransportFactory
     http: HttpClient
-    chance: Random
+    rng: Random
     unix_time: Callable[[], float]
 
 
-def open_writer(given: Surroundings) -> LogWriter:
+def open_wal_writer(deps: ServerDependencies) -> WALWriter:
     """Create the writer of the write-ahead log."""
-    return LogWriter(
-        given.booted.wal,
-        DiskThread("kvorum-wal", given.loop),
+    return WALWriter(
+        deps.boot_state.wal,
+        DiskThread("kvorum-wal", deps.loop),
         # The kernel syncs files while the event loop runs. Without fsync, there is nothing to sync.
-        kernel=None if given.config.unsafe_no_fsync else KernelSync.open(given.loop),
-        loop=given.loop,
+        aio=None if deps.config.unsafe_no_fsync else AioFileSyncer.open_if_supported(deps.loop),
+        loop=deps.loop,
     )
 
 
-def files_of(booted: Booted, writer: LogWriter) -> ExitStack:
+def make_file_cleanup_stack(boot_state: BootState, writer: WALWriter) -> ExitStack:
     """Return a stack that closes the log's writer, the log and the database. Each of them is closed
     even if closing another one fails."""
-    files = ExitStack()
+    stack = ExitStack()
     # A stack closes in reverse order. First the writer finishes its writes, then the log is closed.
     # The database is closed last, because its lock keeps other processes out of the whole
     # directory.
-    files.callback(booted.backend.close)
-    files.callback(remove_marker, booted.backend.path)
-    files.callback(booted.wal.close)
-    files.callback(writer.close)
-    return files
+    stack.callback(boot_state.backend.close)
+    stack.callback(remove_unclean_shutdown_marker, boot_state.backend.path)
+    stack.callback(boot_state.wal.close)
+    stack.callback(writer.close)
+    return stack
 
 
 @contextmanager
-def closed_on_failure(booted: Booted, writer: LogWriter) -> Iterator[None]:
+def close_files_on_error(boot_state: BootState, writer: WALWriter) -> Iterator[None]:
     """Close all files if the ``with`` block raises an exception, so that a failed start leaves
     nothing open."""
-    with files_of(booted, writer) as files:
+    with make_file_cleanup_stack(boot_state, writer) as stack:
         yield
-        files.pop_all()
+        stack.pop_all()
 
 
-def make_state(given: Surroundings, wake_watches: Callable[[], None]) -> MemberState:
+def make_member_state(
+    deps: ServerDependencies, wake_watches: Callable[[], None]
+) -> StateComponents:
     """Read the replicated state from the backend into memory. Raises DamagedDatabase."""
-    config, backend, cluster = given.config, given.booted.backend, given.booted.cluster
+    config, backend, cluster = deps.config, deps.boot_state.backend, deps.boot_state.cluster
     lessor = Lessor(
         lambda key, value: backend.put("lease", key, value),
         lambda key: backend.delete("lease", key),
-        limits=LessorLimits(min_ttl=_min_ttl(config)),
-        checkpoints=config.feature_gates.enabled("LeaseCheckpoint"),
-        persist=lambda: _persists_checkpoints(config, cluster),
-        metrics=given.telemetry.lease,
+        limits=LessorLimits(min_ttl=_compute_min_lease_ttl(config)),
+        checkpoints=config.feature_gates.is_enabled("LeaseCheckpoint"),
+        persist=lambda: _should_persist_lease_checkpoints(config, cluster),
+        metrics=deps.telemetry.lease,
     )
     store, alarms = Store(backend, lessor), AlarmStore(backend)
-    with as_damage(backend):
+    with wrap_corruption_errors(backend):
         digest = TableDigest(backend)
         # Leases before keys: the store attaches each key to its lease as it reads it.
         lessor.restore(value for _, value in backend.range("lease", b"", None))
         store.restore()
-        check_small_store(store)
-        auth = AuthStore(backend, lambda clear: hash_password(clear, config.bcrypt_cost))
+        check_index_if_store_is_small(store)
+        auth = AuthStore(backend, lambda password: hash_password(password, config.bcrypt_cost))
         auth.restore()
         alarms.restore()
     # The gauge reads the value when it is scraped, so changes to users do not have to update it.
-    given.telemetry.auth.revision.follow(lambda: auth.revision)
+    deps.telemetry.auth.revision.set_function(lambda: auth.revision)
     # Requests, watches and large responses share this object, so the term in their headers changes
     # at the same time.
-    header = HeaderWriter(cluster.id, cluster.local)
+    header = ResponseHeaderEncoder(cluster.id, cluster.local)
     limits = WatchLimits(
         fragment_bytes=config.max_message_bytes,
         revision_bytes=config.memory_budget // 4,
         progress_interval=config.watch_progress_notify_interval,
     )
-    records = RecordRepairer(store, cluster, PeerClient(given.http, cluster.id))
-    long_reads = LongReads(store, header, given.loop)
-    long_reads.when_repaired = records.when_repaired
-    return MemberState(
+    repairer = RecordRepairer(store, cluster, PeerClient(deps.http, cluster.id))
+    chunked_reads = ChunkedReadScheduler(store, header, deps.loop)
+    chunked_reads.call_when_repaired = repairer.call_when_repaired
+    return StateComponents(
         backend=backend,
         cluster=cluster,
         lessor=lessor,
         store=store,
         auth=auth,
-        token_kind=TokenKind(config, given.loop.time),
-        permissions=Permissions(auth, lessor),
+        token_config=TokenProviderConfig(config, deps.loop.time),
+        permissions=PermissionChecker(auth, lessor),
         alarms=alarms,
-        quota=Quota(backend, config.quota_backend_bytes),
+        quota=BackendQuota(backend, config.quota_backend_bytes),
         header=header,
         # The hub sends history to watchers that start at an old revision, and reads it from the
         # store.
         hub=WatchHub(
             store,
-            header.field,
+            header.encode,
             limits=limits,
-            metrics=given.telemetry.mvcc,
+            metrics=deps.telemetry.mvcc,
             wake=wake_watches,
-            now=given.loop.time(),
+            now=deps.loop.time(),
         ),
-        long_reads=long_reads,
-        records=records,
+        chunked_reads=chunked_reads,
+        record_repairer=repairer,
         digest=digest,
     )
 
 
-def make_consensus(given: Surroundings, state: MemberState, writer: LogWriter) -> Consensus:
+def make_consensus_components(
+    deps: ServerDependencies, state: StateComponents, writer: WALWriter
+) -> ConsensusComponents:
     """Create the parts that take a write from proposal to application, and those that serve
     linearizable reads. `RaftNode`, which drives the Raft state machine, needs both, so it is
     created last."""
-    booted, loop = given.booted, given.loop
+    boot_state, loop = deps.boot_state, deps.loop
     proposer = Proposer(
         # The clock makes the ids of this run differ from those that the member used before its
         # restart.
-        RequestIds(state.cluster.local, int(given.unix_time() * 1000)),
-        max_request_bytes=given.config.max_request_bytes,
+        RequestIdGenerator(state.cluster.local, int(deps.unix_time() * 1000)),
+        max_request_bytes=deps.config.max_request_bytes,
         clock=loop.time,
     )
     # The leader uses these ids to tell the reads of different members apart.
-    reads = LinearizableReads(next_id=proposer.ids.next, clock=loop.time)
-    machine = StateMachine(
+    reads = LinearizableReadQueue(next_id=proposer.ids.next, clock=loop.time)
+    state_machine = StateMachine(
         store=state.store,
         lessor=state.lessor,
         alarms=state.alarms,
         cluster=state.cluster,
         quota=state.quota,
-        users=UserEntries(
+        users=AuthApplier(
             state.auth,
-            state.token_kind.tokens,
+            state.token_config.tokens,
             # The applier is created a few lines below, because it needs the state machine. Entries
             # about users need its current position.
-            applied=lambda: applier.index,
-            clock=state.token_kind.clock,
-            checking_changed=lambda: applier.follow_users(),
+            get_applied_index=lambda: applier.index,
+            clock=state.token_config.clock,
+            on_auth_toggled=lambda: applier.refresh_auth_state(),
         ),
         permissions=state.permissions,
     )
-    applier = Applier(machine, state.cluster, store=state.store, proposer=proposer)
+    applier = Applier(state_machine, state.cluster, store=state.store, proposer=proposer)
     # The log is replayed from here: the backend already contains everything up to this entry.
-    applier.index, applier.term = booted.applied, booted.term
-    applier.conf_state = booted.storage.initial_state()[1]
+    applier.index, applier.term = boot_state.applied, boot_state.term
+    applier.conf_state = boot_state.storage.initial_state()[1]
     raft = RaftNode(
-        node=RawNode(_raft_config(given)),
-        storage=booted.storage,
-        wal=booted.wal,
+        node=RawNode(_make_raft_config(deps)),
+        storage=boot_state.storage,
+        wal=boot_state.wal,
         writer=writer,
         applier=applier,
         proposer=proposer,
         reads=reads,
-        observer=given.reactions,
-        # `make_peers` replaces this with the real transport. That transport calls a `PeerHost`,
+        observer=deps.events,
+        # `make_peer_components` replaces this with the real transport. That transport calls a `ServerTransportHost`,
         # which needs this object.
-        transport=Alone(),
+        transport=NullTransport(),
         loop=loop,
     )
-    return Consensus(writer, proposer, reads, applier, raft)
+    return ConsensusComponents(writer, proposer, reads, applier, raft)
 
 
-def _raft_config(given: Surroundings) -> RaftConfig:
+def _make_raft_config(deps: ServerDependencies) -> RaftConfig:
     return RaftConfig(
-        id=given.booted.cluster.local,
-        storage=given.booted.storage,
-        applied=given.booted.applied,
-        election_tick=given.config.election_ticks,
+        id=deps.boot_state.cluster.local,
+        storage=deps.boot_state.storage,
+        applied=deps.boot_state.applied,
+        election_tick=deps.config.election_ticks,
         max_size_per_msg=MAX_APPEND_BYTES,
-        max_apply_size=MAX_APPLIED_BYTES,
+        max_apply_size=MAX_APPLY_BATCH_BYTES,
         max_inflight_bytes=MAX_INFLIGHT_BYTES,
         # A leader that cannot reach a majority for an election timeout steps down, so that its
         # clients look for another member (thesis, section 6.2).
         check_quorum=True,
-        pre_vote=given.config.pre_vote,
+        pre_vote=deps.config.pre_vote,
         logger=lg.bind(logger="raft"),
-        rng=given.chance,
+        rng=deps.rng,
     )
 
 
-def make_peers(given: Surroundings, state: MemberState, consensus: Consensus) -> Peers:
+def make_peer_components(
+    deps: ServerDependencies, state: StateComponents, consensus: ConsensusComponents
+) -> PeerComponents:
     """Create the parts that exchange messages and snapshots with the other members, and give Raft
     its transport."""
-    config, loop, cluster, raft = given.config, given.loop, state.cluster, consensus.raft
-    reactions = given.reactions
-    source = SnapshotSource(cluster, state.backend, loop)
-    # A received snapshot passes through these parts in order: the transport, `PeerHost`, this
-    # installer, and `Reactions`, which makes all parts read the new state.
+    config, loop, cluster, raft = deps.config, deps.loop, state.cluster, consensus.raft
+    events = deps.events
+    source = OutgoingSnapshotSource(cluster, state.backend, loop)
+    # A received snapshot passes through these parts in order: the transport, `ServerTransportHost`, this
+    # installer, and `EventDispatcher`, which makes all parts read the new state.
     installer = SnapshotInstaller(
-        files=given.booted.snapshots,
+        files=deps.boot_state.snapshots,
         backend=state.backend,
         loop=loop,
-        restore=reactions.take_over,
-        done=raft.installed,
-        failed=reactions.failed,
-        in_progress=given.telemetry.server.snapshot_applying,
+        restore_state=events.restore_from_snapshot,
+        on_installed=raft.on_snapshot_installed,
+        on_fatal_error=events.on_fatal_error,
+        in_progress=deps.telemetry.server.snapshot_applying,
     )
-    host = PeerHost(
-        cluster=cluster, raft=raft, installer=installer, source=source, on_removed=reactions.removed
-    )
-    raft.transport = given.make_transport(host)
-    late = given.telemetry.server.late_heartbeats
-    return Peers(
-        list=PeerList(cluster, raft.transport),
-        heartbeats=HeartbeatWatch(config.tick, loop.time, late),
-        blame=Blame(raft, cluster, config.election_timeout / 1000),
+    host = ServerTransportHost(
+        cluster=cluster,
+        raft=raft,
+        installer=installer,
         source=source,
+        on_removed=events.on_self_removed,
+    )
+    raft.transport = deps.make_transport(host)
+    late_heartbeats = deps.telemetry.server.late_heartbeats
+    return PeerComponents(
+        list=TransportPeerUpdater(cluster, raft.transport),
+        heartbeats=LateHeartbeatDetector(config.tick_seconds, loop.time, late_heartbeats),
+        timeout_classifier=TimeoutClassifier(raft, cluster, config.election_timeout / 1000),
+        snapshot_source=source,
         installer=installer,
         host=host,
-        departures=Departures(cluster, raft.transport.active_since, loop.time),
+        exit_reports=PeerExitReportStore(cluster, raft.transport.active_since, loop.time),
     )
 
 
-def make_upkeep(
-    given: Surroundings, state: MemberState, consensus: Consensus, peers: Peers
-) -> Upkeep:
+def make_maintenance_components(
+    deps: ServerDependencies,
+    state: StateComponents,
+    consensus: ConsensusComponents,
+    peers: PeerComponents,
+) -> MaintenanceComponents:
     """Create the periodic work, the metrics, and the logging of slow requests."""
-    booted, reactions, spawn = given.booted, given.reactions, given.reactions.tasks.spawn
-    config, loop, telemetry = given.config, given.loop, given.telemetry
+    boot_state, events, spawn = deps.boot_state, deps.events, deps.events.tasks.spawn
+    config, loop, telemetry = deps.config, deps.loop, deps.telemetry
     proposer, raft = consensus.proposer, consensus.raft
-    steps = SlowSteps(loop.time)
-    metrics = BatchMetrics(telemetry, config.warning_apply_duration, steps)
-    checkpoints = config.feature_gates.enabled("LeaseCheckpoint")
-    expiry = LeaseExpiry(
-        state.lessor, proposer, checkpoints=checkpoints, own_principal=state.auth.own_principal
+    slow_steps = SlowStepTracker(loop.time)
+    metrics = ApplyMetricsRecorder(telemetry, config.warning_apply_duration, slow_steps)
+    checkpoints_enabled = config.feature_gates.is_enabled("LeaseCheckpoint")
+    expiry = ExpiredLeaseRevoker(
+        state.lessor,
+        proposer,
+        checkpoints_enabled=checkpoints_enabled,
+        get_principal=state.auth.get_internal_principal,
     )
     # Followers do not expire leases, so this counts only those revoked while this member was
     # leader.
-    telemetry.lease.expired.follow(lambda: expiry.expired)
-    return Upkeep(
+    telemetry.lease.expired.set_function(lambda: expiry.expired_count)
+    return MaintenanceComponents(
         metrics=metrics,
-        watches=TimedWatches(state.hub, telemetry.client),
-        steps=steps,
+        watches=InstrumentedWatchHub(state.hub, telemetry.client),
+        slow_steps=slow_steps,
         # The proposer already knows which requests are waiting, so nothing is recorded per request.
-        late=LateCalls(
+        slow_requests=SlowRequestLogger(
             proposer,
             config.warning_unary_request_duration,
-            config.tick,
-            steps=steps,
+            config.tick_seconds,
+            steps=slow_steps,
             clock=loop.time,
         ),
         no_space=NoSpaceAlarm(state.cluster.local, state.alarms, state.quota, proposer),
-        compactions=Compactions(
+        compactions=CompactionRunner(
             state.store,
             batch_limit=config.compaction_batch_limit,
-            pause=config.compaction_sleep_interval,
+            sleep_interval=config.compaction_sleep_interval,
             loop=loop,
             spawn=spawn,
-            failed=reactions.failed,
+            on_fatal_error=events.on_fatal_error,
             metrics=telemetry.mvcc,
         ),
-        indexing=Indexing(state.store, spawn, reactions.made_room, reactions.failed),
-        expiry=expiry,
-        snapshots=SnapshotTaker(
-            files=booted.snapshots,
-            wal=booted.wal,
+        index_flush=IndexFlushScheduler(
+            state.store, spawn, events.maybe_resume_apply, events.on_fatal_error
+        ),
+        lease_expiry=expiry,
+        snapshots=RaftSnapshotManager(
+            files=boot_state.snapshots,
+            wal=boot_state.wal,
             disk=consensus.writer,
             raft=raft,
-            storage=booted.storage,
+            storage=boot_state.storage,
             cluster=state.cluster,
-            count=config.snapshot_count,
-            keep=config.snapshot_catchup_entries,
-            last=booted.snapshot_index,
-            failed=reactions.failed,
+            snapshot_count=config.snapshot_count,
+            catchup_entries=config.snapshot_catchup_entries,
+            last_snapshot_index=boot_state.snapshot_index,
+            on_fatal_error=events.on_fatal_error,
             # A member that is receiving the database will need the entries that follow it.
-            holding=lambda: peers.source.holds_log,
-            stored=lambda: min(state.backend.size_in_use(), config.memory_budget // 2),
-            saved=metrics.snapshot_saved,
+            must_retain_log=lambda: peers.snapshot_source.is_retaining_log,
+            get_db_size=lambda: min(state.backend.size_in_use(), config.memory_budget // 2),
+            on_saved=metrics.record_snapshot_save,
             commit_soon=state.backend.commit_soon,
         ),
-        publisher=Publisher(
+        publisher=MemberAttributePublisher(
             name=config.name,
             client_urls=tuple(str(url) for url in config.advertise_client_urls),
             cluster=state.cluster,
             proposer=proposer,
-            ready=given.ready,
+            on_ready=deps.on_ready,
         ),
-        autocompactor=_autocompactor(config, state, consensus, loop.time),
+        autocompactor=_make_auto_compactor(config, state, consensus, loop.time),
     )
 
 
-def _autocompactor(
-    config: ServerConfig, state: MemberState, consensus: Consensus, clock: Callable[[], float]
+def _make_auto_compactor(
+    config: ServerConfig,
+    state: StateComponents,
+    consensus: ConsensusComponents,
+    clock: Callable[[], float],
 ) -> AutoCompactor | None:
     mode, store = config.auto_compaction_mode, state.store
     # The policy starts at the current revision, because the age of older revisions is unknown.
-    policy = policy_for(mode, compaction_retention(config), clock(), store.rev)
+    policy = make_compaction_policy(mode, parse_compaction_retention(config), clock(), store.rev)
     if policy is None:
         return None
     raft, proposer = consensus.raft, consensus.proposer
     return AutoCompactor(policy, mode, store=store, raft=raft, proposer=proposer, clock=clock)
 
 
-def make_cluster_work(
-    given: Surroundings, state: MemberState, consensus: Consensus, upkeep: Upkeep
-) -> ClusterWork:
+def make_cluster_coordinator(
+    deps: ServerDependencies,
+    state: StateComponents,
+    consensus: ConsensusComponents,
+    maintenance: MaintenanceComponents,
+) -> ClusterCoordinator:
     """Create the parts that handle requests between members over HTTP: membership changes, lease
     renewals and versions."""
-    config, loop, cluster, raft = given.config, given.loop, state.cluster, consensus.raft
-    proposer, reads, spawn = consensus.proposer, consensus.reads, given.reactions.tasks.spawn
+    config, loop, cluster, raft = deps.config, deps.loop, state.cluster, consensus.raft
+    proposer, reads, spawn = consensus.proposer, consensus.reads, deps.events.tasks.spawn
     # Raft itself aborts a leadership transfer after one election timeout (thesis, section 3.10).
-    patience = 2 * config.election_timeout / 1000
-    leadership = Leadership(raft=raft, cluster=cluster, reads=reads, tick=config.tick, loop=loop)
-    catch_up = CatchUp(raft, consensus.applier, given.reactions.feed)
-    to_leader = ToLeader(given.http, leadership, config.request_timeout, loop)
-    versions = MemberVersions(cluster, given.http, config.request_timeout)
-    return ClusterWork(
+    transfer_timeout = 2 * config.election_timeout / 1000
+    leadership = LeaderTracker(
+        raft=raft, cluster=cluster, reads=reads, tick=config.tick_seconds, loop=loop
+    )
+    apply_waiter = ApplyWaiter(raft, consensus.applier, deps.events.feed)
+    forwarder = LeaderForwarder(deps.http, leadership, config.request_timeout, loop)
+    versions = MemberVersionFetcher(cluster, deps.http, config.request_timeout)
+    return ClusterCoordinator(
         config,
         cluster,
         raft,
         applier=consensus.applier,
-        expiry=upkeep.expiry,
-        publisher=upkeep.publisher,
+        expiry=maintenance.lease_expiry,
+        publisher=maintenance.publisher,
         backend=state.backend,
         leadership=leadership,
-        hand_over=HandOver(raft, cluster, loop, tick=config.tick, patience=patience, spawn=spawn),
-        members=MemberChanges(
+        leader_transfer=LeaderTransfer(
+            raft, cluster, loop, tick=config.tick_seconds, timeout=transfer_timeout, spawn=spawn
+        ),
+        members=MembershipManager(
             cluster=cluster,
             raft=raft,
-            catch_up=catch_up,
-            to_leader=to_leader,
-            metrics=given.telemetry.server,
+            apply_waiter=apply_waiter,
+            forwarder=forwarder,
+            metrics=deps.telemetry.server,
             strict=config.strict_reconfig_check,
-            tick=config.tick,
-            wall_clock=given.unix_time,
+            tick=config.tick_seconds,
+            wall_clock=deps.unix_time,
             loop=loop,
         ),
-        leases=Leases(
+        leases=LeaseForwarder(
             lessor=state.lessor,
             proposer=proposer,
             leadership=leadership,
-            catch_up=catch_up,
-            to_leader=to_leader,
-            fast=config.feature_gates.enabled("FastLeaseKeepAlive"),
-            now=loop.time,
+            apply_waiter=apply_waiter,
+            forwarder=forwarder,
+            fast_keep_alive=config.feature_gates.is_enabled("FastLeaseKeepAlive"),
+            clock=loop.time,
         ),
-        cluster_version=ClusterVersion(
-            cluster=cluster, proposer=proposer, members=versions, spawn=spawn
+        cluster_version=ClusterVersionMonitor(
+            cluster=cluster, proposer=proposer, member_versions=versions, spawn=spawn
         ),
-        downgrades=Downgrades(cluster=cluster, proposer=proposer, reads=reads, members=versions),
+        downgrades=DowngradeManager(
+            cluster=cluster, proposer=proposer, reads=reads, member_versions=versions
+        ),
         spawn=spawn,
-        snapshots=upkeep.snapshots,
+        snapshots=maintenance.snapshots,
         clock=loop.time,
     )
 
 
-def let_follow(given: Surroundings, parts: ServerParts, reporter: Reporter) -> None:
+def subscribe_to_applied_batches(
+    deps: ServerDependencies, components: ServerComponents, reporter: ActivityReporter
+) -> None:
     """Subscribe every part that reacts to applied batches.
 
-    The order matters. `Answers` comes first, so that a client receives the response to its write
-    before watchers see the change. `Answers` also marks the revisions that long responses have yet
-    to read, and `Compactions`, which comes later, must not delete these.
+    The order matters. `Responder` comes first, so that a client receives the response to its write
+    before watchers see the change. `Responder` also marks the revisions that long responses have yet
+    to read, and `CompactionRunner`, which comes later, must not delete these.
     """
-    state, consensus, upkeep = parts.state, parts.consensus, parts.upkeep
-    raft, clock, feed = consensus.raft, given.loop.time, given.reactions.feed
-    times = WriteTimes(given.telemetry.server, clock)
-    # `Answers` counts a request when it responds to it. It never responds to a request that has
+    state, consensus, maintenance = components.state, components.consensus, components.maintenance
+    raft, clock, feed = consensus.raft, deps.loop.time, deps.events.feed
+    latency = WriteLatencyRecorder(deps.telemetry.server, clock)
+    # `Responder` counts a request when it responds to it. It never responds to a request that has
     # timed out, even if that request is applied later.
-    consensus.proposer.given_up = times.given_up
+    consensus.proposer.on_request_failed = latency.record_failure
     feed.subscribe(
-        Answers(
+        Responder(
             consensus.proposer,
             state.header,
-            times=times,
-            long_reads=state.long_reads,
-            refuse_for_space=upkeep.no_space.refuse,
-            report=given.reactions.report,
+            latency=latency,
+            long_reads=state.chunked_reads,
+            reject_no_space=maintenance.no_space.raise_alarm_and_reject,
+            report_error=deps.events.report_error,
         ),
-        upkeep.watches,
-        upkeep.metrics,
-        upkeep.snapshots,
+        maintenance.watches,
+        maintenance.metrics,
+        maintenance.snapshots,
         # These come last, because nothing waits for them.
-        parts.repair.checkpoints,
-        parts.repair.history,
+        components.repair.checkpoints,
+        components.repair.lineage,
         reporter.writes,
         reporter,
     )
-    feed.subscribe_to_news(
-        LeaseTimes(
+    feed.subscribe_to_non_kv_changes(
+        LeaseClockStarter(
             state.lessor,
             lambda: raft.term if raft.is_leader else None,
             clock=clock,
-            extend=given.config.election_timeout / 1000,
+            extend_seconds=deps.config.election_timeout / 1000,
         ),
-        upkeep.compactions,
-        parts.peers.list,
-        parts.cluster_work,
-        parts.repair,
+        maintenance.compactions,
+        components.peers.list,
+        components.coordinator,
+        components.repair,
     )
-    given.reactions.sync_listeners.append(reporter.synced)
-    given.reactions.leader_listeners.append(reporter.leader_changed)
+    deps.events.sync_listeners.append(reporter.record_wal_sync)
+    deps.events.leader_listeners.append(reporter.on_leader_changed)
 
 
-def make_users(given: Surroundings, state: MemberState, consensus: Consensus) -> Users:
+def make_auth_components(
+    deps: ServerDependencies, state: StateComponents, consensus: ConsensusComponents
+) -> AuthComponents:
     """Create the parts that identify users and log clients in."""
-    config, auth, kind = given.config, state.auth, state.token_kind
-    return Users(
-        callers=Callers(
+    config, auth, token_config = deps.config, state.auth, state.token_config
+    return AuthComponents(
+        authenticator=Authenticator(
             auth,
-            kind.tokens,
+            token_config.tokens,
             state.permissions,
             # Without this flag, anyone could present a certificate with any name.
-            by_certificate=config.client_cert_auth,
-            clock=kind.clock,
+            client_cert_auth=config.client_cert_auth,
+            clock=token_config.clock,
         ),
-        logins=Logins(
+        logins=LoginHandler(
             auth,
             state.permissions,
             # While password hashing occupies all processors, syncs of the log in the kernel would
             # have to wait for one of them. So the writer is notified, and syncs in its own thread
             # meanwhile.
-            Passwords(config.bcrypt_cost, given.loop, crowd=consensus.writer.crowd),
-            kind=kind,
+            PasswordHasher(
+                config.bcrypt_cost, deps.loop, on_busy_change=consensus.writer.set_cpu_saturated
+            ),
+            token_config=token_config,
             proposer=consensus.proposer,
             reads=consensus.reads,
         ),
     )
 
 
-def make_sidecar(given: Surroundings, parts: ServerParts) -> tuple[Reporter, Sidecar]:
+def make_sidecar(
+    deps: ServerDependencies, components: ServerComponents
+) -> tuple[ActivityReporter, SidecarSupervisor]:
     """Create what reports to the sidecar process, and what runs that process."""
-    reporter = Reporter(parts, given.telemetry, given.unix_time)
-    questions = Questions(
-        parts,
-        given.config,
-        given.http,
-        given.telemetry,
-        clock=given.loop.time,
-        unix_time=given.unix_time,
+    reporter = ActivityReporter(components, deps.telemetry, deps.unix_time)
+    handlers = SidecarIpcHandlers(
+        components,
+        deps.config,
+        deps.http,
+        deps.telemetry,
+        clock=deps.loop.time,
+        unix_time=deps.unix_time,
         # The sidecar is created a few lines below.
-        open_there=lambda: sidecar.ask("open files"),
+        open_in_sidecar=lambda: sidecar.call("open files"),
     )
-    cluster = parts.state.cluster
-    parts.state.records.on_repaired = reporter.mended
-    sidecar = Sidecar(
+    cluster = components.state.cluster
+    components.state.record_repairer.on_repaired = reporter.on_record_repaired
+    sidecar = SidecarSupervisor(
         reporter,
-        first=(pickle.dumps(given.config), (cluster.local, cluster.id, given.unix_time())),
-        handlers=questions.handlers(),
-        on_end=questions.forget_readers,
+        init_args=(pickle.dumps(deps.config), (cluster.local, cluster.id, deps.unix_time())),
+        handlers=handlers.get_handlers(),
+        on_exit=handlers.clear_stale_readers,
     )
-    if given.config.backup_to:
-        parts.upkeep.compactions.prepare = sidecar.compacting
+    if deps.config.backup_to:
+        components.maintenance.compactions.before_delete = (
+            sidecar.wait_for_backups_before_compaction
+        )
     return reporter, sidecar
 
 
-def make_corruption_checks(
-    given: Surroundings, state: MemberState, consensus: Consensus
-) -> CorruptionChecks:
+def make_corruption_checker(
+    deps: ServerDependencies, state: StateComponents, consensus: ConsensusComponents
+) -> CorruptionChecker:
     """Create the checks that all members have the same keys."""
-    config, cluster = given.config, state.cluster
-    compact = config.feature_gates.enabled("CompactHashCheck")
-    return CorruptionChecks(
-        CheckedServer(
+    config, cluster = deps.config, state.cluster
+    compact_check_enabled = config.feature_gates.is_enabled("CompactHashCheck")
+    return CorruptionChecker(
+        CorruptionCheckDependencies(
             cluster=cluster,
             store=state.store,
             raft=consensus.raft,
             proposer=consensus.proposer,
             reads=consensus.reads,
-            peers=PeerHashes(cluster, given.http, config.request_timeout),
+            peers=PeerHashClient(cluster, deps.http, config.request_timeout),
         ),
         interval=config.corrupt_check_time,
-        compact_interval=config.compact_hash_check_time if compact else 0.0,
+        compact_interval=config.compact_hash_check_time if compact_check_enabled else 0.0,
     )
 
 
-def make_repair(
-    given: Surroundings,
-    state: MemberState,
-    consensus: Consensus,
+def make_repair_service(
+    deps: ServerDependencies,
+    state: StateComponents,
+    consensus: ConsensusComponents,
     *,
-    host: PeerHost,
-    members: MemberChanges,
-    corruption: CorruptionChecks,
+    host: ServerTransportHost,
+    members: MembershipManager,
+    corruption: CorruptionChecker,
 ) -> RepairService:
     """Create the parts that detect and repair damage."""
-    applier, metrics = consensus.applier, given.telemetry.server
-    checkpoints = Checkpoints(
+    applier, metrics = consensus.applier, deps.telemetry.server
+    checkpoints = ChecksumCheckpointTracker(
         state.digest,
         applier,
         state.backend,
-        revision=lambda: state.store.rev,
-        new_epoch=lambda: given.chance.getrandbits(53),
+        get_revision=lambda: state.store.rev,
+        new_epoch=lambda: deps.rng.getrandbits(53),
     )
     repair = RepairService(
-        config=given.config,
-        removed_by_log=given.booted.removed_by_log,
-        manifest=given.booted.manifest,
+        config=deps.config,
+        removed_by_log=deps.boot_state.removed_by_log,
+        manifest=deps.boot_state.manifest,
         store=state.store,
         cluster=state.cluster,
         alarms=state.alarms,
@@ -608,30 +659,32 @@ def make_repair(
         members=members,
         host=host,
         checkpoints=checkpoints,
-        history=History(consensus.raft.core.log, applier, state.backend, lambda: state.store.rev),
-        records=state.records,
-        peers=PeerClient(given.http, state.cluster.id),
-        tasks=given.reactions.tasks,
-        unix_time=given.unix_time,
+        lineage=ClusterLineageTracker(
+            consensus.raft.core.log, applier, state.backend, lambda: state.store.rev
+        ),
+        record_repairer=state.record_repairer,
+        peers=PeerClient(deps.http, state.cluster.id),
+        tasks=deps.events.tasks,
+        unix_time=deps.unix_time,
         raise_alarm=corruption.raise_alarm,
-        failed=given.reactions.failed,
+        on_fatal_error=deps.events.on_fatal_error,
     )
-    if given.booted.was_converted:
-        repair.record_baseline()
-    metrics.repaired.follow(lambda: state.records.repaired)
-    metrics.agreed.follow(lambda: repair.agreed)
-    metrics.scrubbed.follow(lambda: repair.manifest.facts.last_scrub)
+    if deps.boot_state.was_converted:
+        repair.record_etcd_baseline()
+    metrics.repaired_records.set_function(lambda: state.record_repairer.repaired_count)
+    metrics.last_agreement_time.set_function(lambda: repair.last_agreed_at)
+    metrics.last_scrub_time.set_function(lambda: repair.manifest.data.last_scrub)
     return repair
 
 
-def _persists_checkpoints(config: ServerConfig, cluster: RaftCluster) -> bool:
+def _should_persist_lease_checkpoints(config: ServerConfig, cluster: RaftCluster) -> bool:
     """Whether lease checkpoints are stored in the backend. Members before 3.6 do not store them,
     and the databases of all members must be equal, so this depends on the cluster version."""
     version = tuple(int(part) for part in (cluster.version or "0").split("."))
-    return config.feature_gates.enabled("LeaseCheckpointPersist") or version >= (3, 6)
+    return config.feature_gates.is_enabled("LeaseCheckpointPersist") or version >= (3, 6)
 
 
-def _min_ttl(config: ServerConfig) -> int:
+def _compute_min_lease_ttl(config: ServerConfig) -> int:
     """Return the shortest TTL that a lease can have, in seconds. It is one and a half election
     timeouts, as in etcd, so that a lease survives a change of leader."""
     # Like etcd, round down to whole ticks first, and then up to whole seconds.

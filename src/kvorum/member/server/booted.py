@@ -14,26 +14,29 @@ from typing import NamedTuple
 
 from kvorum.common.config import ServerConfig
 from kvorum.common.directories import fsync_directory
-from kvorum.common.forks import NO_FORK
+from kvorum.common.forks import FORK_LOCK
 from kvorum.common.log import get_logger
 from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.backend import FILE_NAME, Backend, BackendError, CorruptError
+from kvorum.member.backend import DB_FILE_NAME, Backend, BackendError, CorruptDatabaseError
 from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import NO_INDEX, NO_TERM
-from kvorum.member.server.errors import BadDataDirectory, DamagedDatabase, LostLog
-from kvorum.member.server.repair.applied_file import AppliedFile
-from kvorum.member.server.repair.manifest import Manifest
-from kvorum.member.server.repair.startup_check import check_files, remove_marker
+from kvorum.member.server.errors import BadDataDirectoryError, LogLossError, UnusableDatabaseError
+from kvorum.member.server.repair.applied_file import AppliedIndexFile
+from kvorum.member.server.repair.manifest import DataDirManifest
+from kvorum.member.server.repair.startup_check import (
+    check_database_files,
+    remove_unclean_shutdown_marker,
+)
 from kvorum.member.snap.snapshotter import SnapshotFiles
-from kvorum.member.wal.files import PRIVATE_DIRECTORY
+from kvorum.member.wal.files import PRIVATE_DIRECTORY_MODE
 from kvorum.member.wal.log import WAL
 
 lg = get_logger()
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class Booted:
+class BootState:
     """The files and ids from which a server is created.
 
     ``applied`` and ``term`` are those of the last entry whose result is in the backend. ``storage``
@@ -50,7 +53,7 @@ class Booted:
     wal: WAL
     snapshots: SnapshotFiles
     storage: MemoryStorage
-    manifest: Manifest
+    manifest: DataDirManifest
     remotes: Sequence[ClusterMember] = ()
     applied: Index = NO_INDEX
     term: Term = NO_TERM
@@ -62,17 +65,17 @@ class Booted:
 class BootstrappedCluster(NamedTuple):
     """The ids of a member without a log, and the members of its cluster.
 
-    In a new cluster, ``first`` contains all members, including this one, sorted by id. In a running
-    cluster, ``first`` is empty, and ``remotes`` contains the other members.
+    In a new cluster, ``initial_members`` contains all members, including this one, sorted by id. In a running
+    cluster, ``initial_members`` is empty, and ``remotes`` contains the other members.
     """
 
     member: MemberID
     cluster: int
-    first: Sequence[ClusterMember] = ()
+    initial_members: Sequence[ClusterMember] = ()
     remotes: Sequence[ClusterMember] = ()
 
 
-class Directories(NamedTuple):
+class MemberDirectories(NamedTuple):
     """The directories of a member. ``snap`` exists and is writable, and so is the parent of
     ``wal``. ``wal`` itself may be created together with the log."""
 
@@ -80,24 +83,24 @@ class Directories(NamedTuple):
     wal: Path
 
     @classmethod
-    def make(cls, config: ServerConfig) -> Directories:
+    def create(cls, config: ServerConfig) -> MemberDirectories:
         """Create missing directories. Raises BadDataDirectory."""
-        snap, wal = Path(config.snap_dir), Path(config.wal_path)
+        snap_dir, wal_dir = Path(config.snap_dir), Path(config.wal_path)
         # If the log's directory is a mount point, its parent may belong to another user.
-        place = wal if wal.exists() else wal.parent
-        for directory in (Path(config.data_dir), Path(config.member_dir), snap):
-            _warn_if_open(directory)
-            _make_directory(directory)
-        _make_directory(place)
-        return cls(snap, wal)
+        wal_location = wal_dir if wal_dir.exists() else wal_dir.parent
+        for directory in (Path(config.data_dir), Path(config.member_dir), snap_dir):
+            _warn_if_permissions_too_open(directory)
+            _create_directory_durably(directory)
+        _create_directory_durably(wal_location)
+        return cls(snap_dir, wal_dir)
 
 
-def _warn_if_open(directory: Path) -> None:
+def _warn_if_permissions_too_open(directory: Path) -> None:
     """Log etcd's warning if other users can access the directory."""
     # A directory that does not exist yet will be created with the right permissions.
     with suppress(OSError):
         mode = directory.stat().st_mode
-        if stat.S_IMODE(mode) != PRIVATE_DIRECTORY:
+        if stat.S_IMODE(mode) != PRIVATE_DIRECTORY_MODE:
             lg.warn(
                 "check file permission",
                 error=f'directory "{directory}" exist, but the permission is '
@@ -106,34 +109,34 @@ def _warn_if_open(directory: Path) -> None:
             )
 
 
-def _make_directory(directory: Path) -> None:
+def _create_directory_durably(directory: Path) -> None:
     """Create a directory and its missing parents, and sync the parent of each one. Otherwise, a
     power failure could remove the directory, together with files in it that were already synced."""
     # Not os.makedirs, because each new directory must be synced in its parent.
     missing = [path for path in (directory, *directory.parents) if not path.exists()]
     try:
         for path in reversed(missing):
-            path.mkdir(mode=PRIVATE_DIRECTORY, exist_ok=True)
+            path.mkdir(mode=PRIVATE_DIRECTORY_MODE, exist_ok=True)
             # A parent may be accessible, but not readable. A forked child would keep it open.
-            with suppress(PermissionError), NO_FORK:
+            with suppress(PermissionError), FORK_LOCK:
                 fsync_directory(path.parent)
         if not directory.is_dir():
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
     except OSError as error:
-        raise BadDataDirectory(f"cannot create {directory}: {error.strerror}") from error
+        raise BadDataDirectoryError(f"cannot create {directory}: {error.strerror}") from error
     # It is better to fail now, with a clear error, than at the first write.
     if not os.access(directory, os.W_OK | os.X_OK):
-        raise BadDataDirectory(f"cannot write to {directory}")
+        raise BadDataDirectoryError(f"cannot write to {directory}")
 
 
 def open_backend(
-    config: ServerConfig, loop: asyncio.AbstractEventLoop, snap: Path, manifest: Manifest
+    config: ServerConfig, loop: asyncio.AbstractEventLoop, snap_dir: Path, manifest: DataDirManifest
 ) -> Backend:
     """Open the member's database, or create it if it does not exist. Raises DamagedDatabase,
     BackendError."""
-    path = snap / FILE_NAME
+    path = snap_dir / DB_FILE_NAME
     # Before anything is read, because LMDB may crash the process at a damaged page.
-    check_files(path, manifest)
+    check_database_files(path, manifest)
     try:
         backend = Backend(
             path,
@@ -144,18 +147,18 @@ def open_backend(
         )
     except BackendError as error:
         # The failure is reported, so the next start does not have to look for one.
-        remove_marker(path)
-        if isinstance(error, CorruptError):
-            raise DamagedDatabase(str(error)) from error
+        remove_unclean_shutdown_marker(path)
+        if isinstance(error, CorruptDatabaseError):
+            raise UnusableDatabaseError(str(error)) from error
         raise
-    backend.on_write = AppliedFile(config.member_dir).record
+    backend.on_write = AppliedIndexFile(config.member_dir).write_index
     return backend
 
 
-def log_is_missing(database: Path, wal: Path) -> LostLog:
+def make_missing_wal_error(database: Path, wal_dir: Path) -> LogLossError:
     """Return the error for a database without its log. The member must not start a new log, because
     it would forget votes and entries that the other members have counted."""
-    return LostLog(
-        f"{database} contains a database, but there is no log in {wal}. If the log is elsewhere,"
+    return LogLossError(
+        f"{database} contains a database, but there is no log in {wal_dir}. If the log is elsewhere,"
         " pass its directory as --wal-dir"
     )

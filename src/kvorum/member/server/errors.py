@@ -5,17 +5,17 @@ from __future__ import annotations
 from typing import Final
 
 from kvorum.common.net.urls import URL
-from kvorum.member.backend import CorruptError
+from kvorum.member.backend import CorruptDatabaseError
 from kvorum.member.wal.errors import (
-    BrokenSequence,
-    CorruptLog,
-    LogNotFound,
-    SnapshotMismatch,
-    SnapshotNotFound,
-    UnexpectedEOF,
+    CorruptLogError,
+    LogNotFoundError,
+    MissingSegmentError,
+    SnapshotMismatchError,
+    SnapshotNotFoundError,
+    UnexpectedEOFError,
 )
 
-TOO_MANY_LEARNERS: Final = "membership: too many learner members in cluster"
+TOO_MANY_LEARNERS_TEXT: Final = "membership: too many learner members in cluster"
 """etcd's message for a member that starts and finds more learners than ``--max-learners``. Clients
 receive the same error with the prefix ``etcdserver`` (`errors.TooManyLearners`)."""
 
@@ -24,7 +24,7 @@ class StartError(Exception):
     """Raised when the member cannot start. The message explains the cause and the solution."""
 
 
-class CannotListen(StartError):
+class ListenError(StartError):
     """Raised when the member cannot listen on one of its URLs."""
 
     def __init__(self, url: URL, error: OSError) -> None:
@@ -32,74 +32,74 @@ class CannotListen(StartError):
         self.address = url.netloc
 
 
-class BadDataDirectory(StartError):
+class BadDataDirectoryError(StartError):
     """Raised when the files in the data directory do not belong together, or cannot be used."""
 
 
-class DamagedDatabase(BadDataDirectory):
+class UnusableDatabaseError(BadDataDirectoryError):
     """Raised when a start finds the database missing, empty, outdated or damaged."""
 
 
-class SuspectDatabase(DamagedDatabase):
+class DatabaseIndexMismatchError(UnusableDatabaseError):
     """Raised for a database that passes its own checks, but contradicts its index, or was written
     with one that was wrong."""
 
 
-class DivergedDatabase(CorruptError):
+class DivergedDatabaseError(CorruptDatabaseError):
     """Raised when a running member finds that its data differs from that of the majority."""
 
 
-class IncompleteLog(CorruptError):
+class IncompleteLogError(CorruptDatabaseError):
     """Raised when a database that is being rebuilt turns out to lack data that predates the log."""
 
 
-class LostLog(BadDataDirectory):
+class LogLossError(BadDataDirectoryError):
     """Raised when the log lacks entries that this member has acknowledged."""
 
 
-class RolledBackLog(LostLog):
-    """Raised when only the `AppliedFile` shows that the log has lost its end."""
+class RolledBackLogError(LogLossError):
+    """Raised when only the `AppliedIndexFile` shows that the log has lost its end."""
 
 
-class UnrelatedLog(LostLog):
+class LogDatabaseMismatchError(LogLossError):
     """Raised when the log and the database belong to different histories."""
 
 
-LOST_LOG: Final = (
-    CorruptLog,
-    BrokenSequence,
-    LogNotFound,
-    SnapshotMismatch,
-    SnapshotNotFound,
-    UnexpectedEOF,
-    LostLog,
+LOG_LOSS_ERRORS: Final = (
+    CorruptLogError,
+    MissingSegmentError,
+    LogNotFoundError,
+    SnapshotMismatchError,
+    SnapshotNotFoundError,
+    UnexpectedEOFError,
+    LogLossError,
 )
 """What a start raises if the log may lack something that this member has acknowledged."""
 
 
-class BadInitialCluster(StartError):
+class BadInitialClusterError(StartError):
     """Raised when the flags do not describe a cluster that this member could start."""
 
 
-class AlreadyStarted(BadInitialCluster):
+class AlreadyBootstrappedError(BadInitialClusterError):
     """Raised when the cluster knows this member, although its directory is empty."""
 
 
-class CannotJoin(StartError):
+class ClusterJoinError(StartError):
     """Raised when no running member responds, when the running cluster does not match the
     configured one, or when it rejects this member."""
 
 
-class DiscoveryFailed(StartError):
+class DiscoveryError(StartError):
     """Raised when the discovery service did not return the members of the new cluster."""
 
 
-class CorruptMember(StartError):
+class CorruptMemberError(StartError):
     """Raised when this member finds, before it starts serving, that its keys differ from those of
     another member."""
 
 
-class MemberRemoved(StartError):
+class MemberRemovedError(StartError):
     """Raised when this member was removed from its cluster. This is not a failure: the process
     exits with code 0."""
 
@@ -107,6 +107,6 @@ class MemberRemoved(StartError):
         super().__init__("the member has been permanently removed from the cluster")
 
 
-class CannotApply(Exception):
+class ApplyError(Exception):
     """Raised when the log contains an entry that this member cannot apply. The member must stop,
     because skipping the entry would make its state differ from that of the other members."""

@@ -14,42 +14,42 @@ from kvorum.member.membership import RaftCluster
 from kvorum.member.mvcc.store import Store
 from kvorum.member.mvcc.watch.hub import WatchHub
 from kvorum.member.server.apply.applier import Applier
-from kvorum.member.server.cluster.blame import Blame
-from kvorum.member.server.cluster.cluster_work import ClusterWork
-from kvorum.member.server.cluster.departures import Departures
-from kvorum.member.server.cluster.heartbeats import HeartbeatWatch
-from kvorum.member.server.cluster.host import PeerHost
-from kvorum.member.server.cluster.peerlist import PeerList
+from kvorum.member.server.cluster.blame import TimeoutClassifier
+from kvorum.member.server.cluster.cluster_work import ClusterCoordinator
+from kvorum.member.server.cluster.departures import PeerExitReportStore
+from kvorum.member.server.cluster.heartbeats import LateHeartbeatDetector
+from kvorum.member.server.cluster.host import ServerTransportHost
+from kvorum.member.server.cluster.peerlist import TransportPeerUpdater
 from kvorum.member.server.consensus.proposer import Caller, Proposer
 from kvorum.member.server.consensus.raftnode import RaftNode
-from kvorum.member.server.consensus.reads import LinearizableReads
-from kvorum.member.server.disk.logwriter import LogWriter
-from kvorum.member.server.kv.header import HeaderWriter
-from kvorum.member.server.kv.longreads import LongReads
-from kvorum.member.server.kv.permissions import Permissions
-from kvorum.member.server.kv.quota import Quota
+from kvorum.member.server.consensus.reads import LinearizableReadQueue
+from kvorum.member.server.disk.logwriter import WALWriter
+from kvorum.member.server.kv.header import ResponseHeaderEncoder
+from kvorum.member.server.kv.longreads import ChunkedReadScheduler
+from kvorum.member.server.kv.permissions import PermissionChecker
+from kvorum.member.server.kv.quota import BackendQuota
 from kvorum.member.server.repair.records import RecordRepairer
 from kvorum.member.server.repair.service import RepairService
 from kvorum.member.server.repair.table_digest import TableDigest
 from kvorum.member.server.snapshots.install import SnapshotInstaller
-from kvorum.member.server.snapshots.sending import SnapshotSource
-from kvorum.member.server.snapshots.snapshotter import SnapshotTaker
+from kvorum.member.server.snapshots.sending import OutgoingSnapshotSource
+from kvorum.member.server.snapshots.snapshotter import RaftSnapshotManager
 from kvorum.member.server.upkeep.autocompact import AutoCompactor
-from kvorum.member.server.upkeep.compaction import Compactions
-from kvorum.member.server.upkeep.expiry import LeaseExpiry
-from kvorum.member.server.upkeep.indexing import Indexing
-from kvorum.member.server.upkeep.late import LateCalls
-from kvorum.member.server.upkeep.metrics import BatchMetrics
+from kvorum.member.server.upkeep.compaction import CompactionRunner
+from kvorum.member.server.upkeep.expiry import ExpiredLeaseRevoker
+from kvorum.member.server.upkeep.indexing import IndexFlushScheduler
+from kvorum.member.server.upkeep.late import SlowRequestLogger
+from kvorum.member.server.upkeep.metrics import ApplyMetricsRecorder
 from kvorum.member.server.upkeep.nospace import NoSpaceAlarm
-from kvorum.member.server.upkeep.publisher import Publisher
-from kvorum.member.server.upkeep.steps import SlowSteps
-from kvorum.member.server.upkeep.watches import TimedWatches
-from kvorum.member.server.users.callers import Callers
-from kvorum.member.server.users.logins import Logins
-from kvorum.member.server.users.tokenkinds import TokenKind
+from kvorum.member.server.upkeep.publisher import MemberAttributePublisher
+from kvorum.member.server.upkeep.steps import SlowStepTracker
+from kvorum.member.server.upkeep.watches import InstrumentedWatchHub
+from kvorum.member.server.users.callers import Authenticator
+from kvorum.member.server.users.logins import LoginHandler
+from kvorum.member.server.users.tokenkinds import TokenProviderConfig
 
 
-class MemberState(NamedTuple):
+class StateComponents(NamedTuple):
     """The replicated state, which committed entries change, and the parts that present it to
     clients: response headers, watches, and long reads."""
 
@@ -58,75 +58,75 @@ class MemberState(NamedTuple):
     lessor: Lessor
     store: Store
     auth: AuthStore
-    token_kind: TokenKind
-    permissions: Permissions
+    token_config: TokenProviderConfig
+    permissions: PermissionChecker
     alarms: AlarmStore
-    quota: Quota
-    header: HeaderWriter
+    quota: BackendQuota
+    header: ResponseHeaderEncoder
     hub: WatchHub
-    long_reads: LongReads
-    records: RecordRepairer
+    chunked_reads: ChunkedReadScheduler
+    record_repairer: RecordRepairer
     digest: TableDigest
 
-    def reply(self, caller: Caller, answer: Message | bytes) -> None:
+    def reply(self, caller: Caller, response: Message | bytes) -> None:
         """Reply to a caller, with the current revision in the response header."""
-        data = answer if isinstance(answer, bytes) else answer.SerializeToString()
-        caller.reply(self.header.field(self.store.rev) + data)
+        data = response if isinstance(response, bytes) else response.SerializeToString()
+        caller.reply(self.header.encode(self.store.rev) + data)
 
 
-class Consensus(NamedTuple):
+class ConsensusComponents(NamedTuple):
     """The parts that take a write from proposal to application, and serve linearizable reads."""
 
-    writer: LogWriter
+    writer: WALWriter
     proposer: Proposer
-    reads: LinearizableReads
+    reads: LinearizableReadQueue
     applier: Applier
     raft: RaftNode
 
 
-class Peers(NamedTuple):
+class PeerComponents(NamedTuple):
     """The parts that exchange Raft's messages and snapshots with other members. Everything else
     that members ask of each other is in `cluster.cluster_work`."""
 
-    list: PeerList
-    heartbeats: HeartbeatWatch
-    blame: Blame
-    source: SnapshotSource
+    list: TransportPeerUpdater
+    heartbeats: LateHeartbeatDetector
+    timeout_classifier: TimeoutClassifier
+    snapshot_source: OutgoingSnapshotSource
     installer: SnapshotInstaller
-    host: PeerHost
-    departures: Departures
+    host: ServerTransportHost
+    exit_reports: PeerExitReportStore
 
 
-class Upkeep(NamedTuple):
+class MaintenanceComponents(NamedTuple):
     """The parts for periodic work, and for counting and logging requests."""
 
-    metrics: BatchMetrics
-    watches: TimedWatches
-    late: LateCalls
-    steps: SlowSteps
+    metrics: ApplyMetricsRecorder
+    watches: InstrumentedWatchHub
+    slow_requests: SlowRequestLogger
+    slow_steps: SlowStepTracker
     no_space: NoSpaceAlarm
-    compactions: Compactions
-    indexing: Indexing
-    expiry: LeaseExpiry
-    snapshots: SnapshotTaker
-    publisher: Publisher
+    compactions: CompactionRunner
+    index_flush: IndexFlushScheduler
+    lease_expiry: ExpiredLeaseRevoker
+    snapshots: RaftSnapshotManager
+    publisher: MemberAttributePublisher
     autocompactor: AutoCompactor | None
 
 
-class Users(NamedTuple):
+class AuthComponents(NamedTuple):
     """The parts that identify users and log clients in."""
 
-    callers: Callers
-    logins: Logins
+    authenticator: Authenticator
+    logins: LoginHandler
 
 
-class ServerParts(NamedTuple):
+class ServerComponents(NamedTuple):
     """All groups of parts, in the order in which they are created."""
 
-    state: MemberState
-    consensus: Consensus
-    peers: Peers
-    upkeep: Upkeep
-    cluster_work: ClusterWork
-    users: Users
+    state: StateComponents
+    consensus: ConsensusComponents
+    peers: PeerComponents
+    maintenance: MaintenanceComponents
+    coordinator: ClusterCoordinator
+    authn: AuthComponents
     repair: RepairService

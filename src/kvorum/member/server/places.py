@@ -7,11 +7,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from kvorum.common import errors
-from kvorum.common.rounds import Rounds
+from kvorum.common.rounds import FairQueue
 
 
-class Places:
-    """Runs at most ``count`` jobs at a time. The others wait in a queue, and waiting clients take
+class JobLimiter:
+    """Runs at most ``max_running`` jobs at a time. The others wait in a queue, and waiting clients take
     turns, no matter how many jobs each of them has.
 
     With ``n`` clients waiting, each may have ``most / n`` jobs in the queue, so no client can fill
@@ -19,54 +19,56 @@ class Places:
     the whole queue to itself, the second one half of it, and so on.
     """
 
-    def __init__(self, count: int, most: int) -> None:
-        self._free = count
-        self._most = most
-        self._waiting: Rounds[asyncio.Future[None]] = Rounds()
+    def __init__(self, max_running: int, max_queued: int) -> None:
+        self._free_slots = max_running
+        self._max_queued = max_queued
+        self._waiting: FairQueue[asyncio.Future[None]] = FairQueue()
 
     @asynccontextmanager
-    async def one_for(self, client: object, deadline: float | None = None) -> AsyncIterator[None]:
+    async def acquire_slot(
+        self, client: object, deadline: float | None = None
+    ) -> AsyncIterator[None]:
         """Wait for a place, and keep it for the duration of the ``with`` block.
 
         Raises:
             errors.RequestTooManyRequests: this client has already used its share of the queue.
             errors.Timeout: no place became free before ``deadline`` (loop time).
         """
-        if self._free:
-            self._free -= 1
+        if self._free_slots:
+            self._free_slots -= 1
         else:
-            await self._wait(client, deadline)
+            await self._wait_for_slot(client, deadline)
         try:
             yield
         finally:
-            self._leave()
+            self._release_slot()
 
-    async def _wait(self, client: object, deadline: float | None) -> None:
+    async def _wait_for_slot(self, client: object, deadline: float | None) -> None:
         waiting = self._waiting
-        if waiting.count(client) * waiting.clients >= self._most:
+        if waiting.count(client) * waiting.client_count >= self._max_queued:
             raise errors.RequestTooManyRequests
-        place = asyncio.get_running_loop().create_future()
-        waiting.put(client, place)
+        waiter = asyncio.get_running_loop().create_future()
+        waiting.put(client, waiter)
         try:
             async with asyncio.timeout_at(deadline):
-                await place
+                await waiter
         except BaseException as error:
-            if place.done() and not place.cancelled():
+            if waiter.done() and not waiter.cancelled():
                 # The place was assigned in the same turn of the loop in which this job gave up.
-                self._leave()
+                self._release_slot()
             if isinstance(error, TimeoutError):
                 raise errors.Timeout from None
             raise
 
-    def _leave(self) -> None:
+    def _release_slot(self) -> None:
         """Pass the place to the next waiting job. If there is none, the place becomes free."""
         while self._waiting:
-            place = self._waiting.take()
+            waiter = self._waiting.pop()
             # A job that was cancelled or timed out stays in the queue until its turn comes, and is
             # skipped here.
-            if not place.done():
+            if not waiter.done():
                 # The place passes directly from one job to the next, so no new job can overtake the
                 # queue.
-                place.set_result(None)
+                waiter.set_result(None)
                 return
-        self._free += 1
+        self._free_slots += 1

@@ -13,38 +13,40 @@ from typing import Final
 
 from kvorum.common import errors
 from kvorum.common.config import ServerConfig
-from kvorum.common.config.diskfacts import DiskFacts
-from kvorum.common.failures import counted
+from kvorum.common.config.diskfacts import DiskAndCertStatus
+from kvorum.common.failures import make_counting_error_reporter
 from kvorum.common.h2.server.budget import MemoryBudget
 from kvorum.common.h2.server.http import HttpHandler
-from kvorum.common.telemetry import Telemetry
+from kvorum.common.telemetry import MemberMetrics
 from kvorum.common.types import MemberID
-from kvorum.member.backend import BackendError, CorruptRecord
-from kvorum.member.ipc.lastwords import PATH as LAST_WORDS_PATH
+from kvorum.member.backend import BackendError, CorruptRecordError
+from kvorum.member.ipc.lastwords import EXIT_REPORT_PATH as EXIT_REPORT_PATH
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.peer.interface import MakeTransport
+from kvorum.member.peer.interface import TransportFactory
 from kvorum.member.server import assembly
-from kvorum.member.server.assembly import Surroundings
-from kvorum.member.server.booted import Booted
-from kvorum.member.server.cluster.firstticks import skip_first_ticks
-from kvorum.member.server.cluster.own_paths import for_members
+from kvorum.member.server.assembly import ServerDependencies
+from kvorum.member.server.booted import BootState
+from kvorum.member.server.cluster.firstticks import advance_initial_election_ticks
+from kvorum.member.server.cluster.own_paths import require_peer_host_and_cluster_id
 from kvorum.member.server.cluster.peer_routes import PeerRoutes
 from kvorum.member.server.errors import StartError
-from kvorum.member.server.parts import ServerParts
-from kvorum.member.server.reactions import Reactions
-from kvorum.member.server.sidecar.process import INTERVAL as SIDECAR_INTERVAL
-from kvorum.member.server.sidecar.requests import SidecarRequests
-from kvorum.member.server.snapshots.snapshotter import PURGE_INTERVAL, PURGE_PAUSE_SECONDS
-from kvorum.member.server.tasks import Tasks
-from kvorum.member.server.upkeep.expiry import INTERVAL as EXPIRY_INTERVAL
-from kvorum.member.server.upkeep.metrics import follow_budget
-from kvorum.member.server.users.callers import INTERVAL as CALLERS_INTERVAL
-from kvorum.member.server.users.tokenkinds import LOOK_INTERVAL as KEYS_INTERVAL
-from kvorum.member.wal.errors import WALError, WriteFailed
+from kvorum.member.server.parts import ServerComponents
+from kvorum.member.server.reactions import EventDispatcher
+from kvorum.member.server.sidecar.process import REPORT_INTERVAL_SECONDS as REPORT_INTERVAL_SECONDS
+from kvorum.member.server.sidecar.requests import SidecarRequestForwarder
+from kvorum.member.server.snapshots.snapshotter import PURGE_DELAY_SECONDS, PURGE_INTERVAL_SECONDS
+from kvorum.member.server.tasks import TaskManager
+from kvorum.member.server.upkeep.expiry import EXPIRY_INTERVAL_SECONDS as EXPIRY_INTERVAL_SECONDS
+from kvorum.member.server.upkeep.metrics import bind_memory_budget_metrics
+from kvorum.member.server.users.callers import AUTH_TICK_SECONDS as AUTH_TICK_SECONDS
+from kvorum.member.server.users.tokenkinds import (
+    KEY_RELOAD_INTERVAL_SECONDS as KEY_RELOAD_INTERVAL_SECONDS,
+)
+from kvorum.member.wal.errors import WALError, WALWriteError
 
-SWEEP_INTERVAL: Final = 0.5
+SWEEP_INTERVAL_SECONDS: Final = 0.5
 """Seconds between two checks for requests that have timed out."""
-LAST_WRITES_SECONDS: Final = 5.0
+WAL_DRAIN_TIMEOUT_SECONDS: Final = 5.0
 """Seconds that a stopping member waits for the log's disk to finish its last writes."""
 
 
@@ -60,15 +62,15 @@ class Server:
     def __init__(
         self,
         config: ServerConfig,
-        telemetry: Telemetry,
-        booted: Booted,
+        telemetry: MemberMetrics,
+        boot_state: BootState,
         *,
-        make_transport: MakeTransport,
+        make_transport: TransportFactory,
         http: HttpClient,
-        chance: Random | None = None,
+        rng: Random | None = None,
         unix_time: Callable[[], float] = time.time,
     ) -> None:
-        """Create all parts. From then on, the server owns the files of ``booted``.
+        """Create all parts. From then on, the server owns the files of ``boot_state``.
 
         Args:
             make_transport: creates the connection to the other members.
@@ -82,74 +84,80 @@ class Server:
         self.config = config
         self.telemetry = telemetry
         self.loop = loop = asyncio.get_running_loop()
-        self.id: MemberID = booted.cluster.local
+        self.id: MemberID = boot_state.cluster.local
         self.ready = asyncio.Event()
         self._published = asyncio.Event()
         self.failure: asyncio.Future[BaseException] = loop.create_future()
-        self.tasks = Tasks(loop)
+        self.tasks = TaskManager(loop)
         self.budget = MemoryBudget(config.memory_budget)
         """The memory that all listeners share."""
-        follow_budget(telemetry.memory, self.budget)
-        self.reactions = Reactions(
+        bind_memory_budget_metrics(telemetry.memory, self.budget)
+        self.events = EventDispatcher(
             self.tasks,
             self.failure,
             telemetry.disk,
             clock=loop.time,
-            report=counted(telemetry.server.serving_failures),
+            report_error=make_counting_error_reporter(telemetry.server.serving_failures),
         )
-        self._booted = booted
+        self._boot_state = boot_state
         self._stopping = False
-        given = Surroundings(
+        deps = ServerDependencies(
             config=config,
             telemetry=telemetry,
             loop=loop,
-            booted=booted,
-            reactions=self.reactions,
-            ready=self._published.set,
+            boot_state=boot_state,
+            events=self.events,
+            on_ready=self._published.set,
             make_transport=make_transport,
             http=http,
             # Members with the same sequence of timeouts would keep campaigning at the same moments.
-            chance=chance or Random(os.urandom(16)),
+            rng=rng or Random(os.urandom(16)),
             unix_time=unix_time,
         )
-        self._assemble(given)
+        self._create_components(deps)
 
-    def _assemble(self, given: Surroundings) -> None:
-        reactions, writer = given.reactions, assembly.open_writer(given)
-        with assembly.closed_on_failure(given.booted, writer):
-            self.state = state = assembly.make_state(given, self._wake_watches)
-            self.consensus = consensus = assembly.make_consensus(given, state, writer)
-            self.peers = peers = assembly.make_peers(given, state, consensus)
-            self.upkeep = upkeep = assembly.make_upkeep(given, state, consensus, peers)
-            self.cluster_work = work = assembly.make_cluster_work(given, state, consensus, upkeep)
-            self.users = users = assembly.make_users(given, state, consensus)
-            self.corruption = assembly.make_corruption_checks(given, state, consensus)
-            self.repair = repair = assembly.make_repair(
-                given,
+    def _create_components(self, deps: ServerDependencies) -> None:
+        events, writer = deps.events, assembly.open_wal_writer(deps)
+        with assembly.close_files_on_error(deps.boot_state, writer):
+            self.state = state = assembly.make_member_state(deps, self._schedule_watch_sync)
+            self.consensus = consensus = assembly.make_consensus_components(deps, state, writer)
+            self.peers = peers = assembly.make_peer_components(deps, state, consensus)
+            self.maintenance = maintenance = assembly.make_maintenance_components(
+                deps, state, consensus, peers
+            )
+            self.coordinator = coordinator = assembly.make_cluster_coordinator(
+                deps, state, consensus, maintenance
+            )
+            self.authn = authn = assembly.make_auth_components(deps, state, consensus)
+            self.corruption = assembly.make_corruption_checker(deps, state, consensus)
+            self.repair = repair = assembly.make_repair_service(
+                deps,
                 state,
                 consensus,
                 host=peers.host,
-                members=work.members,
+                members=coordinator.members,
                 corruption=self.corruption,
             )
-            parts = ServerParts(state, consensus, peers, upkeep, work, users, repair)
-            reactions.connect(parts)
-            self.reporter, self.sidecar = assembly.make_sidecar(given, parts)
-            self.insight = SidecarRequests(self.sidecar, state)
-            self.disk = DiskFacts(given.config)
-            assembly.let_follow(given, parts, self.reporter)
+            components = ServerComponents(
+                state, consensus, peers, maintenance, coordinator, authn, repair
+            )
+            events.attach_components(components)
+            self.reporter, self.sidecar = assembly.make_sidecar(deps, components)
+            self.insight = SidecarRequestForwarder(self.sidecar, state)
+            self.disk = DiskAndCertStatus(deps.config)
+            assembly.subscribe_to_applied_batches(deps, components, self.reporter)
             # Connected last, because a commit is reported to parts that must exist by then.
             backend = state.backend
-            backend.pre_commit = reactions.before_commit
-            backend.on_commit = reactions.after_commit
-            backend.on_fatal = reactions.failed
-            backend.observe = reactions.observed
+            backend.pre_commit = events.before_commit
+            backend.on_commit = events.after_commit
+            backend.on_fatal = events.on_fatal_error
+            backend.observe_duration = events.record_backend_latency
 
-    async def check_log(self) -> None:
+    async def check_log_with_peers(self) -> None:
         """Ask the other members whether this one may take part under its ID. Call this before
         `start`. Raises LostLog or BadDataDirectory, and then the server is stopped."""
         try:
-            await self.repair.check_log()
+            await self.repair.check_log_with_peers()
         except StartError as error:
             self.repair.manifest.record_failure(error)
             await self.stop()
@@ -161,48 +169,48 @@ class Server:
         config, cluster, raft = self.config, self.state.cluster, self.consensus.raft
         # A member that joins has no member list yet. It gets the other members from
         # `bootstrap.join`.
-        self.peers.list.meet((*self._booted.remotes, *cluster.others()))
+        self.peers.list.add_peers((*self._boot_state.remotes, *cluster.remote_members()))
         raft.start()
         # The member had applied its own removal, but was restarted before it stopped.
         if self.id in cluster.removed:
-            self.reactions.leave_soon()
+            self.events.schedule_stop_after_removal()
         # A sole voter campaigns immediately, so there is no timeout to shorten.
-        others = self.consensus.applier.conf_state.voters != (self.id,)
-        if others and config.initial_election_tick_advance:
-            self.tasks.spawn(skip_first_ticks(raft, cluster, config.election_ticks))
+        has_other_voters = self.consensus.applier.conf_state.voters != (self.id,)
+        if has_other_voters and config.initial_election_tick_advance:
+            self.tasks.spawn(advance_initial_election_ticks(raft, cluster, config.election_ticks))
         # The previous run may have stopped in the middle of a compaction.
-        self.upkeep.compactions.restore()
+        self.maintenance.compactions.reload_state()
         # If the start had to read all records, part of the index is only in memory.
-        self.upkeep.indexing.look()
-        self._start_chores()
+        self.maintenance.index_flush.flush_if_due()
+        self._start_periodic_tasks()
         # The initial check runs earlier, in `embed`, because a corrupt member must not serve.
         self.corruption.start(self.tasks.spawn)
         self.repair.start(self._published, self.ready.set)
 
-    def _start_chores(self) -> None:
+    def _start_periodic_tasks(self) -> None:
         """Start all periodic work."""
-        every, autocompactor = self.tasks.every, self.upkeep.autocompactor
-        every(self.config.tick, self._tick)
-        every(SWEEP_INTERVAL, self._sweep)
-        every(SWEEP_INTERVAL, self.peers.departures.look)
-        every(EXPIRY_INTERVAL, self.cluster_work.expire_leases)
-        every(PURGE_INTERVAL, self._purge)
-        every(CALLERS_INTERVAL, self.users.callers.tick)
-        every(KEYS_INTERVAL, self.state.token_kind.look)
-        every(SIDECAR_INTERVAL, self.sidecar.tick)
-        for interval, chore in self.cluster_work.chores():
-            every(interval, chore)
+        every, autocompactor = self.tasks.call_every, self.maintenance.autocompactor
+        every(self.config.tick_seconds, self._tick)
+        every(SWEEP_INTERVAL_SECONDS, self._expire_requests)
+        every(SWEEP_INTERVAL_SECONDS, self.peers.exit_reports.withdraw_stale_reports)
+        every(EXPIRY_INTERVAL_SECONDS, self.coordinator.expire_leases)
+        every(PURGE_INTERVAL_SECONDS, self._purge_old_files)
+        every(AUTH_TICK_SECONDS, self.authn.authenticator.tick)
+        every(KEY_RELOAD_INTERVAL_SECONDS, self.state.token_config.reload_keys_if_changed)
+        every(REPORT_INTERVAL_SECONDS, self.sidecar.tick)
+        for interval, task in self.coordinator.get_periodic_tasks():
+            every(interval, task)
         if autocompactor is not None:
-            every(autocompactor.interval, autocompactor.check)
-        self._tell_progress()
+            every(autocompactor.interval, autocompactor.compact_if_due)
+        self._send_progress_notifications()
 
-    async def abdicate(self) -> None:
+    async def transfer_leadership_after_failure(self) -> None:
         """After a failure, let another member take over without waiting for an election timeout."""
         assert self.failure.done()
         self.tasks.cancel_timers()
         if self.state.lessor.primary:
             self.state.lessor.demote()  # the next leader would not know about renewals
-        await self.cluster_work.hand_over.after_failure()
+        await self.coordinator.leader_transfer.transfer_after_fatal_error()
 
     async def stop(self) -> None:
         """Fail all waiting requests, write everything to disk, and close the files.
@@ -215,20 +223,20 @@ class Server:
             return
         self._stopping = True
         try:
-            await self._stop_working()
+            await self._stop_components()
         except BaseException:
             self._stopping = False  # the files are still open, so the next call must try again
             raise
         await self._close_files()
 
-    async def _stop_working(self) -> None:
+    async def _stop_components(self) -> None:
         consensus = self.consensus
         # Reject clients first, so that they switch to another member while this one stops.
         consensus.proposer.close(errors.Stopped)
         consensus.reads.close(errors.Stopped)
         # Ticks and messages continue here: without them, no other member could take over as leader.
         if not self.failure.done():
-            await self.cluster_work.hand_over.run()
+            await self.coordinator.leader_transfer.run()
         # Nothing below may start new work, and everything that reads or writes must finish before
         # the files are closed.
         self.tasks.cancel_timers()
@@ -237,13 +245,13 @@ class Server:
         await consensus.raft.transport.close()
         await self.peers.installer.stop()
         await self.sidecar.stop()
-        self.users.logins.passwords.close()
+        self.authn.logins.hasher.close()
         await self.tasks.stop()
-        self.state.long_reads.stop()
+        self.state.chunked_reads.stop()
 
     async def _close_files(self) -> None:
         consensus = self.consensus
-        files = assembly.files_of(self._booted, consensus.writer)
+        files = assembly.make_file_cleanup_stack(self._boot_state, consensus.writer)
         if self.failure.done():
             # After a failure, nothing more is committed, because a change may be half done in
             # memory. The log contains every acknowledged write.
@@ -251,48 +259,50 @@ class Server:
                 files.close()
         else:
             with files:
-                consensus.raft.log_state()
-                await self._last_writes(files)
+                consensus.raft.flush_hard_state()
+                await self._drain_wal_writes(files)
                 consensus.writer.close()
                 await self.state.backend.commit()
 
-    async def _last_writes(self, files: ExitStack) -> None:
+    async def _drain_wal_writes(self, files: ExitStack) -> None:
         """Wait until the log's disk has finished. If it hangs, its thread cannot be stopped. In
         that case ``files`` stay open, as after a crash, and no acknowledged write is lost.
 
         Raises:
-            WriteFailed: the disk did not respond within `LAST_WRITES_SECONDS`.
+            WriteFailed: the disk did not respond within `WAL_DRAIN_TIMEOUT_SECONDS`.
         """
-        ended = asyncio.Event()
+        drained = asyncio.Event()
         # The writer works in order, so this empty job finishes after all earlier writes.
-        self.consensus.writer.submit(lambda: None, lambda _: ended.set())
+        self.consensus.writer.submit(lambda: None, lambda _: drained.set())
         try:
-            await asyncio.wait_for(ended.wait(), LAST_WRITES_SECONDS)
+            await asyncio.wait_for(drained.wait(), WAL_DRAIN_TIMEOUT_SECONDS)
         except TimeoutError:
             files.pop_all()
-            wal = self._booted.wal
-            wal.failed = WriteFailed(wal.directory, "the disk is not responding")
-            raise wal.failed from None
+            wal = self._boot_state.wal
+            wal.write_error = WALWriteError(wal.directory, "the disk is not responding")
+            raise wal.write_error from None
 
-    def peer_routes(self) -> dict[str, HttpHandler]:
+    def get_peer_routes(self) -> dict[str, HttpHandler]:
         """Return the handlers for the plain HTTP requests of other members, by path."""
-        cluster_work = self.cluster_work
-        served = PeerRoutes(
+        coordinator = self.coordinator
+        etcd_routes = PeerRoutes(
             cluster=self.state.cluster,
             store=self.state.store,
-            members=cluster_work.members,
-            leases=cluster_work.leases,
+            members=coordinator.members,
+            leases=coordinator.leases,
             reads=self.consensus.reads,
-            storage_version=cluster_work.storage_version,
-            check_root=self.users.callers.check_root,
+            storage_version=coordinator.storage_version,
+            check_root=self.authn.authenticator.check_root,
         )
-        own_routes = {
-            **self.repair.peer_routes(),
-            **self.insight.peer_routes(),
-            LAST_WORDS_PATH: self.peers.departures.answer,
+        kvorum_routes = {
+            **self.repair.get_peer_routes(),
+            **self.insight.get_peer_routes(),
+            EXIT_REPORT_PATH: self.peers.exit_reports.handle_request,
         }
-        guarded = partial(for_members, self.config, self.state.cluster)
-        return served.by_path() | {path: guarded(one) for path, one in own_routes.items()}
+        restrict = partial(require_peer_host_and_cluster_id, self.config, self.state.cluster)
+        return etcd_routes.get_handlers_by_path() | {
+            path: restrict(handler) for path, handler in kvorum_routes.items()
+        }
 
     # Periodic work
 
@@ -301,33 +311,33 @@ class Server:
         consensus = self.consensus
         # Before Raft's tick: if the process was suspended, this member must notice before it acts
         # as the leader.
-        self.cluster_work.leadership.ticked()
+        self.coordinator.leadership.on_tick()
         consensus.raft.tick()
-        self.upkeep.late.look()
-        consensus.reads.expire(self.loop.time(), self.config.request_timeout)
+        self.maintenance.slow_requests.poll()
+        consensus.reads.retry_or_time_out(self.loop.time(), self.config.request_timeout)
 
-    def _sweep(self) -> None:
+    def _expire_requests(self) -> None:
         """Fail the requests that have timed out, and publish this member's name again if that
         request was lost."""
         oldest = self.loop.time() - self.config.request_timeout
-        self.consensus.proposer.expire(oldest, self.peers.blame.late)
+        self.consensus.proposer.expire(oldest, self.peers.timeout_classifier.classify)
         if self.consensus.raft.leader:
-            self.upkeep.publisher.attempt()
+            self.maintenance.publisher.publish_if_needed()
 
-    def _purge(self) -> None:
+    def _purge_old_files(self) -> None:
         """Delete old ``.snap`` and ``.wal`` files, keeping as many as ``--max-snapshots`` and
         ``--max-wals`` allow."""
-        if self.repair.manifest.facts.is_rebuilding:
+        if self.repair.manifest.data.is_rebuilding:
             return  # after an interruption, the whole log is needed again
-        self.upkeep.snapshots.purge(
+        self.maintenance.snapshots.purge_old_files(
             self.config.max_snapshots,
             self.config.max_wals,
-            lambda: self.tasks.later(PURGE_PAUSE_SECONDS, self._purge),
+            lambda: self.tasks.call_later(PURGE_DELAY_SECONDS, self._purge_old_files),
         )
 
     # Watches
 
-    def _wake_watches(self) -> None:
+    def _schedule_watch_sync(self) -> None:
         """Schedule the next step for watches that need to read history. Each step takes one turn of
         the event loop, so that requests are served in between."""
         self.loop.call_soon(self._sync_watches)
@@ -335,20 +345,20 @@ class Server:
     def _sync_watches(self) -> None:
         try:
             # There is more to read: continue in the next turn.
-            if self.upkeep.watches.sync_step():
-                self._wake_watches()
-        except CorruptRecord as damage:
-            self.state.records.when_repaired(damage, self._resume_watches)
+            if self.maintenance.watches.sync_step():
+                self._schedule_watch_sync()
+        except CorruptRecordError as corruption:
+            self.state.record_repairer.call_when_repaired(corruption, self._resume_watches)
         except Exception as error:
-            self.reactions.report("catching up watches", error)
+            self.events.report_error("catching up watches", error)
 
     def _resume_watches(self, is_repaired: bool) -> None:
         if is_repaired:
             self._sync_watches()
         else:
-            self.state.hub.break_off()  # so that clients watch at another member
+            self.state.hub.abort_all_streams()  # so that clients watch at another member
 
-    def _tell_progress(self) -> None:
+    def _send_progress_notifications(self) -> None:
         """Send the progress notices that are due. The hub returns the delay until the next ones."""
-        pause = self.upkeep.watches.tick(self.loop.time())
-        self.tasks.later(pause, self._tell_progress)
+        delay = self.maintenance.watches.tick(self.loop.time())
+        self.tasks.call_later(delay, self._send_progress_notifications)

@@ -18,34 +18,34 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.member.backend import Bucket, ReadView
-from kvorum.member.backend.foreign import foreign_view
-from kvorum.member.snap.bolt_export import BoltExport
+from kvorum.member.backend.foreign import open_readonly_view
+from kvorum.member.snap.bolt_export import BoltExporter
 
-SMALL: Final = (Bucket.META, Bucket.CLUSTER, Bucket.MEMBERS, Bucket.MEMBERS_REMOVED)
+METADATA_BUCKETS: Final = (Bucket.META, Bucket.CLUSTER, Bucket.MEMBERS, Bucket.MEMBERS_REMOVED)
 """The buckets that the member needs to describe the file: applied index, term, cluster, members."""
 NICENESS: Final = 5
 """Gives priority to the member's own process, but leaves some CPU time for this one."""
 
-Small = dict[str, dict[bytes, bytes]]
+BucketContents = dict[str, dict[bytes, bytes]]
 """The keys and values of buckets, by bucket name."""
 
 
-def small_buckets(view: ReadView) -> Small:
-    """Return all keys and values of the buckets in `SMALL`."""
-    return {bucket.value: dict(view.items(bucket)) for bucket in SMALL}
+def read_metadata_buckets(view: ReadView) -> BucketContents:
+    """Return all keys and values of the buckets in `METADATA_BUCKETS`."""
+    return {bucket.value: dict(view.items(bucket)) for bucket in METADATA_BUCKETS}
 
 
-def encode_head(size: int, small: Small) -> bytes:
+def encode_export_header(size: int, contents: BucketContents) -> bytes:
     """Encode the second line of the output. ``size`` is the size of the bolt file in bytes."""
     buckets = {
         name: {key.hex(): value.hex() for key, value in items.items()}
-        for name, items in small.items()
+        for name, items in contents.items()
     }
     return json.dumps({"size": size, "buckets": buckets}).encode() + b"\n"
 
 
-def decode_head(line: bytes) -> tuple[int, Small]:
-    """Decode a line from `encode_head`: the size of the bolt file, and the small buckets.
+def decode_export_header(line: bytes) -> tuple[int, BucketContents]:
+    """Decode a line from `encode_export_header`: the size of the bolt file, and the small buckets.
 
     Raises ValueError for any other line, such as an empty one from a process that has exited.
     """
@@ -54,11 +54,11 @@ def decode_head(line: bytes) -> tuple[int, Small]:
         size, buckets = fields["size"], fields["buckets"]
     except (KeyError, TypeError) as error:
         raise ValueError(f"not the head of a file: {line[:100]!r}") from error
-    small = {
+    contents = {
         name: {bytes.fromhex(key): bytes.fromhex(value) for key, value in items.items()}
         for name, items in buckets.items()
     }
-    return size, small
+    return size, contents
 
 
 def main(path: str, map_size: str) -> None:
@@ -68,21 +68,21 @@ def main(path: str, map_size: str) -> None:
     stopped reading.
     """
     os.nice(NICENESS)
-    with foreign_view(Path(path), int(map_size)) as view:
+    with open_readonly_view(Path(path), int(map_size)) as view:
         # From here on, the view prevents LMDB from reusing any page that belongs to it.
-        _write(b"\n")
+        _write_stdout(b"\n")
         # There is no need for pauses, because this process has no event loop.
-        export = BoltExport(view, nap=lambda: None)
-        _write(encode_head(export.size, small_buckets(view)))
-        for piece in export.pieces():
-            _write(piece)
+        export = BoltExporter(view, yield_gil=lambda: None)
+        _write_stdout(encode_export_header(export.size, read_metadata_buckets(view)))
+        for chunk in export.iter_chunks():
+            _write_stdout(chunk)
 
 
-def _write(data: bytes) -> None:
-    rest = memoryview(data)
-    while rest:
+def _write_stdout(data: bytes) -> None:
+    remaining = memoryview(data)
+    while remaining:
         # A pipe may accept only part of the data.
-        rest = rest[os.write(1, rest) :]
+        remaining = remaining[os.write(1, remaining) :]
 
 
 if __name__ == "__main__":

@@ -12,59 +12,65 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
-from kvorum.common.bolt.layout import NO_FREELIST, Meta
+from kvorum.common.bolt.layout import NO_FREELIST, MetaPage
 from kvorum.common.bolt.reader import BoltFile
 from kvorum.common.directories import sync_file
 from kvorum.member.backend import Bucket
 from kvorum.member.backend.database import BucketWrites
-from kvorum.member.snap.bolt_tree import BoltTree, WrittenPages, meta_number, meta_page, put_root
+from kvorum.member.snap.bolt_tree import (
+    BoltTreeBuilder,
+    PageEncoder,
+    add_root_bucket,
+    encode_meta_page,
+    meta_page_number,
+)
 
 
-def change_bolt(path: Path, changes: Mapping[Bucket, BucketWrites]) -> None:
+def update_bolt_buckets(path: Path, changes: Mapping[Bucket, BucketWrites]) -> None:
     """Apply ``changes`` to the buckets of the file at ``path``, creating buckets if necessary.
 
     Each changed bucket is read and rewritten completely. Raises BoltError if the file is damaged,
     BoltLocked if it is in use, and OSError.
     """
-    with BoltFile(path, alone=True) as file:
+    with BoltFile(path, exclusive=True) as file:
         # The other buckets keep their pages, and the new root refers to them like the old one.
-        buckets = file.bucket_values()
-        pages = WrittenPages(file.page_size, file.meta.high_water)
-        for bucket, changed in changes.items():
+        buckets = file.get_raw_bucket_entries()
+        pages = PageEncoder(file.page_size, file.meta.high_water)
+        for bucket, writes in changes.items():
             name = bucket.encode()
             items = dict(file.items(name)) if name in buckets else {}
-            items.update((key, value) for key, value in changed.items() if value is not None)
-            for key in (key for key, value in changed.items() if value is None):
+            items.update((key, value) for key, value in writes.items() if value is not None)
+            for key in (key for key, value in writes.items() if value is None):
                 items.pop(key, None)
-            tree = BoltTree(pages)
-            tree.add(sorted(items.items()))
+            tree = BoltTreeBuilder(pages)
+            tree.add_items(sorted(items.items()))
             buckets[name] = tree.finish_bucket()
-        put_root(pages, buckets)
+        add_root_bucket(pages, buckets)
         # The higher transaction number makes this meta the valid one.
-        number = file.meta.transaction + 1
-        meta = Meta(file.page_size, pages.root, NO_FREELIST, pages.next, number)
+        txid = file.meta.transaction + 1
+        meta = MetaPage(file.page_size, pages.root, NO_FREELIST, pages.next_page, txid)
         # Append the pages after all pages that were ever used, so that the current tree remains
         # intact until the new meta becomes valid.
-        _commit(path, file.db_size, pages.take(), meta)
+        _commit_pages(path, file.db_size, pages.drain_buffer(), meta)
 
 
-def _commit(path: Path, offset: int, pages: bytes, meta: Meta) -> None:
+def _commit_pages(path: Path, offset: int, pages: bytes, meta: MetaPage) -> None:
     """Append ``pages`` at ``offset``, then write ``meta``, which points to them."""
     fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
     try:
-        _write(fd, pages, offset)
+        _pwrite_all(fd, pages, offset)
         # The disk may reorder writes, and the meta must not point to missing pages.
         sync_file(fd)
-        _write(fd, meta_page(meta), meta_number(meta) * meta.page_size)
+        _pwrite_all(fd, encode_meta_page(meta), meta_page_number(meta) * meta.page_size)
         sync_file(fd)
     finally:
         os.close(fd)
 
 
-def _write(fd: int, data: bytes, offset: int) -> None:
+def _pwrite_all(fd: int, data: bytes, offset: int) -> None:
     """Write all of ``data`` at ``offset``."""
-    rest = memoryview(data)
-    while rest:
+    remaining = memoryview(data)
+    while remaining:
         # The system may write only part of the data.
-        written = os.pwrite(fd, rest, offset)
-        rest, offset = rest[written:], offset + written
+        written = os.pwrite(fd, remaining, offset)
+        remaining, offset = remaining[written:], offset + written

@@ -12,28 +12,33 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from kvorum.member.backend import Bucket, ReadView
-from kvorum.member.backend.bucket import etcds_items
-from kvorum.member.snap.bolt_tree import Pages, WrittenPages, lay_out, metas
+from kvorum.member.backend.bucket import exclude_kvorum_keys
+from kvorum.member.snap.bolt_tree import (
+    PageAllocator,
+    PageEncoder,
+    encode_meta_pages,
+    lay_out_buckets,
+)
 from kvorum.member.snap.bolt_writer import PAGE_SIZE
 
-PIECE: Final = 256 << 10
+CHUNK_BYTES: Final = 256 << 10
 """The size in bytes at which a piece ends. A long value can make it larger."""
-CHUNK: Final = 500
+ITEMS_PER_BATCH: Final = 500
 """The number of items to lay out between two pauses.
 
 This takes less than half a millisecond, during which the event loop may have to wait for the
 interpreter.
 """
-NAP: Final = 0.00005
+YIELD_SECONDS: Final = 0.00005
 """How long the thread pauses after each chunk, in seconds, to let the event loop run.
 
 If the event loop is idle, the export still reaches two thirds of its full speed.
 """
-RELEASED: Final = 32 << 20
+RELEASE_INTERVAL_BYTES: Final = 32 << 20
 """After this many bytes of pages, the view releases the memory of what it has read."""
 
 
-class BoltExport:
+class BoltExporter:
     """A view exported as a bolt file. This blocks, so use it in a thread. Raises the view's errors.
 
     It needs memory for only a few pieces, whatever the size of the database.
@@ -44,48 +49,48 @@ class BoltExport:
         view: ReadView,
         *,
         page_size: int = PAGE_SIZE,
-        nap: Callable[[], None] = lambda: time.sleep(NAP),
+        yield_gil: Callable[[], None] = lambda: time.sleep(YIELD_SECONDS),
     ) -> None:
         """Count the pages, which takes one or two seconds per gigabyte.
 
-        ``nap`` is called after each chunk of items, to let other threads run.
+        ``yield_gil`` is called after each chunk of items, to let other threads run.
         """
         self._view = view
         self._page_size = page_size
-        self._nap = nap
-        self._counted = Pages(page_size)
-        for _ in self._lay_out(self._counted):
+        self._yield_gil = yield_gil
+        self._page_counter = PageAllocator(page_size)
+        for _ in self._lay_out_pages(self._page_counter):
             pass
 
     @property
     def size(self) -> int:
         """The size of the file in bytes."""
-        return self._counted.next * self._page_size
+        return self._page_counter.next_page * self._page_size
 
-    def pieces(self) -> Iterator[bytes]:
+    def iter_chunks(self) -> Iterator[bytes]:
         """Iterate over the content of the file."""
-        counted = self._counted
-        yield metas(self._page_size, counted.root, counted.next)
-        pages = WrittenPages(self._page_size)
-        for _ in self._lay_out(pages):
-            if pages.waiting >= PIECE:
-                yield pages.take()
+        counter = self._page_counter
+        yield encode_meta_pages(self._page_size, counter.root, counter.next_page)
+        pages = PageEncoder(self._page_size)
+        for _ in self._lay_out_pages(pages):
+            if pages.buffered_bytes >= CHUNK_BYTES:
+                yield pages.drain_buffer()
         # The receiver already has these numbers. They must match, because a view never changes.
-        assert pages.root == counted.root, (pages.root, counted.root)
-        assert pages.next == counted.next, (pages.next, counted.next)
-        yield pages.take()
+        assert pages.root == counter.root, (pages.root, counter.root)
+        assert pages.next_page == counter.next_page, (pages.next_page, counter.next_page)
+        yield pages.drain_buffer()
 
-    def _lay_out(self, pages: Pages) -> Iterator[None]:
+    def _lay_out_pages(self, pages: PageAllocator) -> Iterator[None]:
         """Add all buckets and the root to ``pages``, one chunk of items per step."""
-        released = pages.next
-        chunks = {
-            bucket.encode(): etcds_items(bucket, self._view.chunks(bucket, CHUNK))
+        last_release_page = pages.next_page
+        batches = {
+            bucket.encode(): exclude_kvorum_keys(bucket, self._view.chunks(bucket, ITEMS_PER_BATCH))
             for bucket in sorted(Bucket)
         }
-        for _ in lay_out(pages, chunks):
+        for _ in lay_out_buckets(pages, batches):
             yield
-            if (pages.next - released) * self._page_size > RELEASED:
-                released = pages.next
+            if (pages.next_page - last_release_page) * self._page_size > RELEASE_INTERVAL_BYTES:
+                last_release_page = pages.next_page
                 self._view.release_memory()
-            self._nap()
+            self._yield_gil()
         self._view.release_memory()

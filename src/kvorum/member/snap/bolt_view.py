@@ -7,9 +7,9 @@ from itertools import chain
 from typing import Final
 
 from kvorum.common.bolt.reader import BoltFile
-from kvorum.common.types import Item
+from kvorum.common.types import KeyValuePair
 
-CHUNK: Final = 2000
+ITEMS_PER_BATCH: Final = 2000
 """The number of records to read at a time when searching for one."""
 
 
@@ -22,22 +22,22 @@ class BoltView:
 
     def get(self, bucket: str, key: bytes) -> bytes | None:
         # This reads the whole bucket, but it is used only for small ones, such as ``meta``.
-        return dict(chain.from_iterable(self.chunks(bucket, CHUNK))).get(key)
+        return dict(chain.from_iterable(self.chunks(bucket, ITEMS_PER_BATCH))).get(key)
 
     def chunks(
         self, bucket: str, size: int, lo: bytes = b"", hi: bytes | None = None
-    ) -> Iterator[list[Item]]:
+    ) -> Iterator[list[KeyValuePair]]:
         name = bucket.encode()
-        waiting: list[Item] = []
-        for leaf in self._file.leaves(name) if name in self._buckets else ():
+        batch: list[KeyValuePair] = []
+        for leaf in self._file.iter_leaves(name) if name in self._buckets else ():
             if leaf and leaf[0][0] < lo:
                 leaf = [item for item in leaf if item[0] >= lo]
             if hi is not None and leaf and leaf[-1][0] >= hi:
-                waiting += [item for item in leaf if item[0] < hi]
+                batch += [item for item in leaf if item[0] < hi]
                 break
-            waiting += leaf
-            if len(waiting) >= size:
-                yield waiting
-                waiting = []
-        if waiting:
-            yield waiting
+            batch += leaf
+            if len(batch) >= size:
+                yield batch
+                batch = []
+        if batch:
+            yield batch

@@ -8,15 +8,15 @@ from pathlib import Path
 class SnapError(Exception):
     """Raised when a snapshot cannot be saved or loaded."""
 
-    def __init__(self, path: Path, why: str) -> None:
+    def __init__(self, path: Path, reason: str) -> None:
         self.path = path
-        self.why = why
-        super().__init__(f"snap: {path}: {why}")
+        self.reason = reason
+        super().__init__(f"snap: {path}: {reason}")
 
 
-class NoSnapshot(SnapError):
+class NoSnapshotError(SnapError):
     """Raised when there is no readable snapshot file of the requested kind."""
 
 
-class BrokenSnapshot(SnapError):
+class CorruptSnapshotError(SnapError):
     """Raised when a snapshot file is empty, truncated, damaged or unreadable."""

@@ -21,10 +21,10 @@ from kvorum.common.log import get_logger
 from kvorum.common.pb import snappb
 from kvorum.member.raft import codec
 from kvorum.member.raft.types import Snapshot
-from kvorum.member.snap.errors import BrokenSnapshot, NoSnapshot, SnapError
-from kvorum.member.wal.files import purge, remove_quietly
+from kvorum.member.snap.errors import CorruptSnapshotError, NoSnapshotError, SnapError
+from kvorum.member.wal.files import purge_oldest_files, remove_quietly
 
-SUFFIX: Final = ".snap"
+SNAP_SUFFIX: Final = ".snap"
 DB_SUFFIX: Final = ".snap.db"
 BROKEN_SUFFIX: Final = ".broken"
 
@@ -33,7 +33,7 @@ TEMPORARY_PREFIX: Final = "tmp"
 
 # When etcd defragments its database, the copies have names that start with this.
 _DEFRAG_PREFIX: Final = "db.tmp"
-_DB_NAME: Final = re.compile(r"([0-9a-f]{16})\.snap\.db(?:-lock)?")
+_DB_NAME_PATTERN: Final = re.compile(r"([0-9a-f]{16})\.snap\.db(?:-lock)?")
 """The name of a received database, or of LMDB's lock file next to it.
 
 LMDB creates the lock file when a Kvorum database is opened. It remains if the process is killed
@@ -43,7 +43,7 @@ before the database is in its final place.
 lg = get_logger()
 
 
-class SaveTimes(NamedTuple):
+class SaveDurations(NamedTuple):
     """How long a save took, in seconds: for encoding, for the syncs, and in total."""
 
     encode: float
@@ -60,66 +60,68 @@ class SnapshotFiles:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
 
-    def save(self, snapshot: Snapshot) -> SaveTimes:
+    def save(self, snapshot: Snapshot) -> SaveDurations:
         """Write a snapshot to disk, and sync the file and the directory.
 
         Empty snapshots are not saved. A rename makes the file visible only when it is complete.
         Raises `SnapError`.
         """
         if snapshot.is_empty():
-            return SaveTimes(0.0, 0.0, 0.0)
-        started = time.perf_counter()
+            return SaveDurations(0.0, 0.0, 0.0)
+        started_at = time.perf_counter()
         data = codec.encode_snapshot(snapshot)
         content = snappb.snapshot(crc=crc32c(data), data=data).SerializeToString()
-        encoded = time.perf_counter()
-        path = self.path_of(snapshot.metadata.term, snapshot.metadata.index)
-        synced = self._write(path, content)
-        return SaveTimes(encoded - started, synced, time.perf_counter() - started)
+        encoded_at = time.perf_counter()
+        path = self.snapshot_path(snapshot.metadata.term, snapshot.metadata.index)
+        sync_seconds = self._write_atomically(path, content)
+        return SaveDurations(
+            encoded_at - started_at, sync_seconds, time.perf_counter() - started_at
+        )
 
     def load_newest(self) -> Snapshot:
         """Return the newest readable snapshot.
 
         The log receives its record of a snapshot only after the file is written. If a save was
         interrupted, the log may therefore lack the record, and may end before the snapshot.
-        Unreadable files are renamed to ``.broken``. Raises `NoSnapshot`.
+        Unreadable files are renamed to ``.broken``. Raises `NoSnapshotError`.
         """
-        for path in self.files():
-            snapshot = self._read_or_set_aside(path)
+        for path in self.list_files():
+            snapshot = self._read_or_quarantine(path)
             # An older snapshot may be sufficient, because the log often still contains the entries
             # after it.
             if snapshot is not None:
                 return snapshot
-        raise NoSnapshot(self.directory, "no snapshot available")
+        raise NoSnapshotError(self.directory, "no snapshot available")
 
-    def files(self) -> list[Path]:
+    def list_files(self) -> list[Path]:
         """Return the snapshot files, newest first.
 
         Delete the remains of an interrupted defragmentation.
         """
-        found = []
+        paths = []
         for path in self.directory.iterdir():
             if path.name.startswith(_DEFRAG_PREFIX):
                 lg.info("found orphaned defragmentation file; deleting", path=path.name)
                 path.unlink(missing_ok=True)
-            elif path.name.endswith(SUFFIX) and not path.name.startswith(TEMPORARY_PREFIX):
-                found.append(path)
+            elif path.name.endswith(SNAP_SUFFIX) and not path.name.startswith(TEMPORARY_PREFIX):
+                paths.append(path)
         # The names start with the term and index, so this sorts the snapshots by age.
-        return sorted(found, reverse=True)
+        return sorted(paths, reverse=True)
 
-    def path_of(self, term: int, index: int) -> Path:
+    def snapshot_path(self, term: int, index: int) -> Path:
         """Return the path for the snapshot with this term and index, whether or not it exists."""
         # Here the term comes first, while the names of log segments start with a sequence number.
-        return self.directory / f"{term:016x}-{index:016x}{SUFFIX}"
+        return self.directory / f"{term:016x}-{index:016x}{SNAP_SUFFIX}"
 
     def purge(self, keep: int) -> list[Path]:
         """Delete the oldest snapshots until ``keep`` are left. Received databases are not counted,
-        because any number of them may be waiting for their installation: see `release_dbs`.
+        because any number of them may be waiting for their installation: see `delete_dbs_before`.
 
         Returns the deleted files. Raises OSError.
         """
-        return purge(self.directory, SUFFIX, keep)
+        return purge_oldest_files(self.directory, SNAP_SUFFIX, keep)
 
-    def remove_temporary(self) -> None:
+    def remove_temp_files(self) -> None:
         """Delete incomplete files.
 
         Call this only at startup, before this process writes such files.
@@ -142,77 +144,77 @@ class SnapshotFiles:
         return self.directory / f"{index:016x}{DB_SUFFIX}"
 
     def find_db(self, index: int) -> Path:
-        """Return the database received with the snapshot at ``index``. Raises `NoSnapshot`."""
+        """Return the database received with the snapshot at ``index``. Raises `NoSnapshotError`."""
         path = self.db_path(index)
         if not path.exists():
-            raise NoSnapshot(path, "snapshot file doesn't exist")
+            raise NoSnapshotError(path, "snapshot file doesn't exist")
         return path
 
-    def release_dbs(self, index: int) -> None:
+    def delete_dbs_before(self, index: int) -> None:
         """Delete the databases received with snapshots before ``index``."""
         for path in sorted(self.directory.iterdir()):
-            match = _DB_NAME.fullmatch(path.name)
+            match = _DB_NAME_PATTERN.fullmatch(path.name)
             # The database of the newest snapshot may still be needed.
             if match is not None and int(match[1], 16) < index:
                 lg.info("found orphaned .snap.db file; deleting", path=path.name)
                 path.unlink(missing_ok=True)
 
-    def _read_or_set_aside(self, path: Path) -> Snapshot | None:
+    def _read_or_quarantine(self, path: Path) -> Snapshot | None:
         """Return the snapshot in a file. If the file is damaged, rename it and return None."""
         try:
             return read_snapshot(path)
-        except BrokenSnapshot as error:
-            lg.warn("failed to read a snap file", path=str(path), error=error.why)
-            broken = path.with_name(path.name + BROKEN_SUFFIX)
-            path.rename(broken)
-            lg.warn("renamed to a broken snap file", path=str(path), broken_path=str(broken))
+        except CorruptSnapshotError as error:
+            lg.warn("failed to read a snap file", path=str(path), error=error.reason)
+            broken_path = path.with_name(path.name + BROKEN_SUFFIX)
+            path.rename(broken_path)
+            lg.warn("renamed to a broken snap file", path=str(path), broken_path=str(broken_path))
             return None
 
-    def _write(self, path: Path, content: bytes) -> float:
+    def _write_atomically(self, path: Path, content: bytes) -> float:
         """Write a temporary file, sync it, rename it, and sync the directory.
 
         Returns how long the syncs took, in seconds.
         """
         # Files with this prefix are not treated as snapshots, and are deleted at the next start.
-        temporary = self.directory / f"{TEMPORARY_PREFIX}-{path.name}"
+        temp_path = self.directory / f"{TEMPORARY_PREFIX}-{path.name}"
         try:
             # Like etcd, this uses the mode 0666. The directory prevents access by other users.
-            with open(temporary, "wb") as file:
+            with open(temp_path, "wb") as file:
                 file.write(content)
-            started = time.perf_counter()
-            durable_rename(temporary, path)
+            started_at = time.perf_counter()
+            durable_rename(temp_path, path)
         except BaseException as error:
-            remove_quietly(temporary)
+            remove_quietly(temp_path)
             if isinstance(error, OSError):
                 raise SnapError(path, f"cannot be saved: {error}") from error
             raise
-        return time.perf_counter() - started
+        return time.perf_counter() - started_at
 
 
 def read_snapshot(path: Path) -> Snapshot:
     """Return the snapshot in a ``.snap`` file.
 
-    Raises `BrokenSnapshot` if the file is unreadable, empty or truncated, or does not match its
+    Raises `CorruptSnapshotError` if the file is unreadable, empty or truncated, or does not match its
     checksum.
     """
     try:
         content = path.read_bytes()
     except OSError as error:
-        raise BrokenSnapshot(path, str(error)) from error
+        raise CorruptSnapshotError(path, str(error)) from error
     if not content:
-        raise BrokenSnapshot(path, "empty snapshot")
+        raise CorruptSnapshotError(path, "empty snapshot")
     try:
-        outer = snappb.snapshot.FromString(content)
+        envelope = snappb.snapshot.FromString(content)
     except DecodeError as error:
-        raise BrokenSnapshot(path, "not a snapshot file") from error
+        raise CorruptSnapshotError(path, "not a snapshot file") from error
     # As in etcd, a checksum of 0 means that there is none.
-    if not outer.data or not outer.crc:
-        raise BrokenSnapshot(path, "empty snapshot")
-    computed = crc32c(outer.data)
-    if computed != outer.crc:
-        why = f"crc mismatch: the file has {outer.crc:08x}, expected {computed:08x}"
-        raise BrokenSnapshot(path, why)
+    if not envelope.data or not envelope.crc:
+        raise CorruptSnapshotError(path, "empty snapshot")
+    computed = crc32c(envelope.data)
+    if computed != envelope.crc:
+        reason = f"crc mismatch: the file has {envelope.crc:08x}, expected {computed:08x}"
+        raise CorruptSnapshotError(path, reason)
     try:
-        return codec.decode_snapshot(outer.data)
+        return codec.decode_snapshot(envelope.data)
     except ValueError as error:
-        raise BrokenSnapshot(path, f"not a raft snapshot: {error}") from error
+        raise CorruptSnapshotError(path, f"not a raft snapshot: {error}") from error

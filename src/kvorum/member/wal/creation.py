@@ -8,30 +8,30 @@ from pathlib import Path
 
 from kvorum.common.directories import fsync_directory, sync_file
 from kvorum.member.wal import names
-from kvorum.member.wal.errors import LogExists, WriteFailed
-from kvorum.member.wal.files import make_private_directory, open_empty, remove_quietly
+from kvorum.member.wal.errors import LogExistsError, WALWriteError
+from kvorum.member.wal.files import make_private_directory, open_preallocated, remove_quietly
 from kvorum.member.wal.names import SegmentName
 
 
-def create_first_segment(directory: Path, head: bytes, segment_size: int) -> int:
+def create_first_segment(directory: Path, header: bytes, segment_size: int) -> int:
     """Create the first segment of a new log, and the log's directory if necessary.
 
-    The file has ``segment_size`` bytes and starts with ``head``. Other files in the directory are
+    The file has ``segment_size`` bytes and starts with ``header``. Other files in the directory are
     kept, such as ``lost+found`` if the directory is a mount point.
 
     The segment is synced before it gets its final name, but the name itself is not synced. Returns
-    the locked file descriptor. Raises `LogExists`, `SegmentLocked`, `WriteFailed` or OSError. If a
+    the locked file descriptor. Raises `LogExistsError`, `SegmentLockedError`, `WALWriteError` or OSError. If a
     ``.tmp`` file remains after an error, the next attempt reuses it.
     """
-    if names.exists(directory):
-        raise LogExists(directory, "the directory already contains a log")
+    if names.wal_exists(directory):
+        raise LogExistsError(directory, "the directory already contains a log")
     make_private_directory(directory)
     path = directory / "0.tmp"
     # The lock prevents another member from starting in the same directory.
-    fd = open_empty(path, segment_size)
+    fd = open_preallocated(path, segment_size)
     try:
-        if os.pwrite(fd, head, 0) != len(head):
-            raise WriteFailed(path, "only part of the data was written", offset=0)
+        if os.pwrite(fd, header, 0) != len(header):
+            raise WALWriteError(path, "only part of the data was written", offset=0)
         # Sync the file before it gets its final name. Otherwise, a power failure could leave a log
         # without its head.
         sync_file(fd)
@@ -44,7 +44,7 @@ def create_first_segment(directory: Path, head: bytes, segment_size: int) -> int
     return fd
 
 
-def sync_names(directory: Path) -> None:
+def fsync_directory_and_parent(directory: Path) -> None:
     """Sync the names of a new log's segment and directory to disk. Raises OSError."""
     fsync_directory(directory)
     with suppress(PermissionError):  # the parent may be unreadable, for example above a mount point

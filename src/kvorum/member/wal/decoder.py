@@ -9,22 +9,22 @@ from typing import BinaryIO, Final, NamedTuple
 
 from google_crc32c import extend
 
-from kvorum.member.wal.errors import CorruptLog, CRCMismatch, UnexpectedEOF
+from kvorum.member.wal.errors import CorruptLogError, CRCMismatchError, UnexpectedEOFError
 from kvorum.member.wal.record import (
-    FRAME_HEAD,
+    FRAME_HEADER_SIZE,
     RecordType,
-    long_checksum,
-    looks_torn,
-    own_length,
+    encode_crc_varint,
+    infer_record_length,
+    is_torn_write,
     parse_record,
 )
-from kvorum.member.wal.shapes import ENDLESS, ReadShapes
+from kvorum.member.wal.shapes import INVALID_LENGTH, ReadFrameLayoutCache
 
-READ_BUFFER: Final = 1 << 20
+READ_BUFFER_BYTES: Final = 1 << 20
 """The number of bytes to read from a segment at a time."""
-_END: Final = bytes(FRAME_HEAD)
+_END_MARKER: Final = bytes(FRAME_HEADER_SIZE)
 """The length word after the last record. It is zero, like the rest of the preallocated file."""
-_USUAL: Final = {
+_RECORD_TYPES_BY_PREFIX: Final = {
     b"\x08%c\x10" % kind: int(kind) for kind in RecordType if kind is not RecordType.CRC
 }
 """Record types by the first three bytes of a record: the type field, and the tag of the checksum.
@@ -33,10 +33,10 @@ CRC records are not included, because they have no data, and set the chain's val
 continuing it.
 """
 
-_shapes: Final = ReadShapes()
+_frame_layouts: Final = ReadFrameLayoutCache()
 
 
-class SegmentSource(NamedTuple):
+class ReadableSegment(NamedTuple):
     """A segment that is open for reading, at its start.
 
     ``size`` is the size of the file in bytes.
@@ -47,14 +47,14 @@ class SegmentSource(NamedTuple):
     size: int
 
 
-class RecordEnd(NamedTuple):
+class RecordBoundary(NamedTuple):
     """The offset in a segment where a record ends, and the value of the checksum chain there."""
 
     offset: int
     crc: int
 
 
-def open_source(path: Path, fd: int | None = None) -> SegmentSource:
+def open_segment_for_reading(path: Path, fd: int | None = None) -> ReadableSegment:
     """Open a segment for reading.
 
     If ``fd`` is given, the segment is read through this descriptor. It stays open when the source's
@@ -62,11 +62,11 @@ def open_source(path: Path, fd: int | None = None) -> SegmentSource:
     """
     if fd is None:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        file = os.fdopen(fd, "rb", READ_BUFFER)
+        file = os.fdopen(fd, "rb", READ_BUFFER_BYTES)
     else:
         os.lseek(fd, 0, os.SEEK_SET)
-        file = os.fdopen(fd, "rb", READ_BUFFER, closefd=False)
-    return SegmentSource(path, file, os.fstat(file.fileno()).st_size)
+        file = os.fdopen(fd, "rb", READ_BUFFER_BYTES, closefd=False)
+    return ReadableSegment(path, file, os.fstat(file.fileno()).st_size)
 
 
 class Decoder:
@@ -76,12 +76,12 @@ class Decoder:
     record, ``path`` and ``offset`` contain the position where the record ends, and ``crc`` contains
     the chain's value there. CRC records are checked, but not returned.
 
-    Raises `UnexpectedEOF` for damage at the end that an interrupted write can cause, and
-    `CorruptLog` for all other damage. In both cases, ``offset`` is the end of the last intact
+    Raises `UnexpectedEOFError` for damage at the end that an interrupted write can cause, and
+    `CorruptLogError` for all other damage. In both cases, ``offset`` is the end of the last intact
     record.
     """
 
-    def __init__(self, sources: list[SegmentSource]) -> None:
+    def __init__(self, sources: list[ReadableSegment]) -> None:
         assert sources, "no segment to read"
         self.source = sources[0]
         """The current segment."""
@@ -94,73 +94,83 @@ class Decoder:
             if source is not self.source:
                 # The checksum chain continues, but the offset restarts.
                 self.source, self.offset = source, 0
-            yield from self._segment(source, is_last=source is self._sources[-1])
+            yield from self._iter_segment_records(source, is_last=source is self._sources[-1])
 
     @property
     def path(self) -> Path:
         """The path of the current segment."""
         return self.source.path
 
-    def go_on_at(self, place: RecordEnd) -> None:
-        """Continue with the record at ``place`` in the current segment."""
-        assert self.offset <= place.offset <= self.source.size, (self.offset, place, self.source)
-        self.source.file.seek(place.offset)
-        self.offset, self.crc = place
+    def seek(self, boundary: RecordBoundary) -> None:
+        """Continue with the record at ``boundary`` in the current segment."""
+        assert self.offset <= boundary.offset <= self.source.size, (
+            self.offset,
+            boundary,
+            self.source,
+        )
+        self.source.file.seek(boundary.offset)
+        self.offset, self.crc = boundary
 
-    def _segment(self, source: SegmentSource, *, is_last: bool) -> Iterator[tuple[int, bytes]]:
+    def _iter_segment_records(
+        self, source: ReadableSegment, *, is_last: bool
+    ) -> Iterator[tuple[int, bytes]]:
         """Iterate over the records of one segment.
 
         A member reads its whole log here at startup, so records are not parsed. Instead, the bytes
-        before the data are compared with those of a valid record. If they differ, `_check_frame`
+        before the data are compared with those of a valid record. If they differ, `_parse_and_verify_frame`
         parses the record.
         """
         read = source.file.read
-        while (head := read(FRAME_HEAD)) and head != _END:
-            if len(head) < FRAME_HEAD:
-                raise UnexpectedEOF(
+        while (header := read(FRAME_HEADER_SIZE)) and header != _END_MARKER:
+            if len(header) < FRAME_HEADER_SIZE:
+                raise UnexpectedEOFError(
                     self.path, "the file ends inside a length word", offset=self.offset
                 )
-            length, total, start, middle = _shapes[head]
-            left = source.size - self.offset - FRAME_HEAD
+            length, padded_length, data_start, data_header = _frame_layouts[header]
+            remaining = source.size - self.offset - FRAME_HEADER_SIZE
             # Check this before reading, because a damaged length could require any amount of
             # memory.
-            if total > left or len(body := read(total)) < total:
-                source.file.seek(self.offset + FRAME_HEAD)
-                self._check_length_word(read(left), 0 if total == ENDLESS else length)
-                why = f"a record has {length} bytes, but the file has only {left} more"
-                raise UnexpectedEOF(self.path, why, offset=self.offset)
-            # A record without data may end before ``start``, and mypyc does not support such a
+            if padded_length > remaining or len(body := read(padded_length)) < padded_length:
+                source.file.seek(self.offset + FRAME_HEADER_SIZE)
+                self._check_length_word(
+                    read(remaining), 0 if padded_length == INVALID_LENGTH else length
+                )
+                reason = f"a record has {length} bytes, but the file has only {remaining} more"
+                raise UnexpectedEOFError(self.path, reason, offset=self.offset)
+            # A record without data may end before ``data_start``, and mypyc does not support such a
             # slice.
-            data = body[start : max(start, length)]
+            data = body[data_start : max(data_start, length)]
             crc = extend(self.crc, data)
             # The checksum, and everything between it and the data, in the encoding that etcd and
             # Kvorum use.
-            stored = long_checksum(crc) + middle
+            expected = encode_crc_varint(crc) + data_header
             # One comparison checks the type, the checksum and the length of the data.
-            kind = _USUAL.get(body[:3])
-            if kind is not None and body[3:start] == stored:
+            kind = _RECORD_TYPES_BY_PREFIX.get(body[:3])
+            if kind is not None and body[3:data_start] == expected:
                 self.crc = crc
             else:
-                kind, data = self._check_frame(body, length, is_last=is_last)
-            self.offset += FRAME_HEAD + total
+                kind, data = self._parse_and_verify_frame(body, length, is_last=is_last)
+            self.offset += FRAME_HEADER_SIZE + padded_length
             if kind != RecordType.CRC:  # CRC records only affect the chain
                 yield kind, data
         assert self.offset <= source.size, (self.offset, source.size)
 
-    def _check_frame(self, body: bytes, length: int, *, is_last: bool) -> tuple[int, bytes]:
+    def _parse_and_verify_frame(
+        self, body: bytes, length: int, *, is_last: bool
+    ) -> tuple[int, bytes]:
         """Parse a record that does not have the usual encoding, and return (type, data).
 
-        Raises `CorruptLog`, or `UnexpectedEOF` if an interrupted write explains the damage. That is
+        Raises `CorruptLogError`, or `UnexpectedEOFError` if an interrupted write explains the damage. That is
         possible only in the last segment, because the others were synced before the next one was
         created.
         """
         try:
-            return self._check_record(body[:length])
-        except CorruptLog as error:
+            return self._parse_and_verify_record(body[:length])
+        except CorruptLogError as error:
             self._check_length_word(body, length)
-            if is_last and looks_torn(body, self.offset + FRAME_HEAD):
-                why = f"a sector of the record was never written: {error.why}"
-                raise UnexpectedEOF(self.path, why, offset=self.offset) from error
+            if is_last and is_torn_write(body, self.offset + FRAME_HEADER_SIZE):
+                reason = f"a sector of the record was never written: {error.reason}"
+                raise UnexpectedEOFError(self.path, reason, offset=self.offset) from error
             raise
 
     def _check_length_word(self, body: bytes, length: int) -> None:
@@ -169,40 +179,42 @@ class Decoder:
         An interrupted write cannot cause this, because it leaves either the word or zeros in a
         sector. Therefore the data after this record was also written, and `repair` would delete it.
         """
-        if own_length(body, self.crc) not in (0, length):
-            raise CorruptLog(
+        if infer_record_length(body, self.crc) not in (0, length):
+            raise CorruptLogError(
                 self.path, "the length word of a record is damaged", offset=self.offset
             )
 
-    def _check_record(self, record: bytes) -> tuple[int, bytes]:
+    def _parse_and_verify_record(self, record: bytes) -> tuple[int, bytes]:
         """Parse a record and verify its checksum."""
         try:
             kind, crc, data = parse_record(record)
         except ValueError as error:
-            raise CorruptLog(self.path, str(error), offset=self.offset) from error
+            raise CorruptLogError(self.path, str(error), offset=self.offset) from error
         if kind == RecordType.CRC:
-            self._adopt(crc)
+            self._resume_crc_chain(crc)
         else:
-            self._check(kind, crc, data)
+            self._verify_crc(kind, crc, data)
         return kind, data
 
-    def _adopt(self, crc: int) -> None:
+    def _resume_crc_chain(self, crc: int) -> None:
         """Continue the chain from ``crc``, the value at the start of a segment.
 
         The previous segment must have ended with the same value. If none was read, older segments
         may have been purged, so any value is valid.
         """
         if self.crc not in (0, crc):
-            why = f"starts at checksum {crc:08x}, but the previous segment ended at {self.crc:08x}"
-            raise CRCMismatch(self.path, why, offset=self.offset)
+            reason = (
+                f"starts at checksum {crc:08x}, but the previous segment ended at {self.crc:08x}"
+            )
+            raise CRCMismatchError(self.path, reason, offset=self.offset)
         self.crc = crc
 
-    def _check(self, kind: int, crc: int, data: bytes) -> None:
+    def _verify_crc(self, kind: int, crc: int, data: bytes) -> None:
         """Continue the chain with ``data``, and compare it with the checksum in the record."""
         # The checksum also covers all data before this record, so this detects lost and misplaced
         # records.
         computed = extend(self.crc, data)
         if computed != crc:
-            why = f"a record of type {kind} has checksum {crc:08x}, expected {computed:08x}"
-            raise CRCMismatch(self.path, why, offset=self.offset)
+            reason = f"a record of type {kind} has checksum {crc:08x}, expected {computed:08x}"
+            raise CRCMismatchError(self.path, reason, offset=self.offset)
         self.crc = computed

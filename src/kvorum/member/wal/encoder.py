@@ -16,8 +16,8 @@ from google_crc32c import extend
 from kvorum.member.raft import codec
 from kvorum.member.raft.types import EMPTY_HARD_STATE, Entry, HardState
 from kvorum.member.wal.names import SegmentName
-from kvorum.member.wal.record import RecordType, encode_frame, long_checksum
-from kvorum.member.wal.shapes import FIVE_BYTES, WriteShapes
+from kvorum.member.wal.record import RecordType, encode_crc_varint, encode_frame
+from kvorum.member.wal.shapes import MIN_FIVE_BYTE_CRC, WriteFrameLayoutCache
 from kvorum.member.wal.snapshot import SnapshotRecord
 
 SEGMENT_SIZE: Final = 64_000_000
@@ -26,18 +26,18 @@ SEGMENT_SIZE: Final = 64_000_000
 The segment ends after the batch that reaches this size. This is also etcd's value. Each segment is
 preallocated at this size, so it occupies the disk space from the start.
 """
-_shapes: Final = WriteShapes()
+_frame_layouts: Final = WriteFrameLayoutCache()
 
 
-class Cut:
+class SegmentCut:
     """The end of a segment: the name of the next segment, and the bytes at its start.
 
     ``size`` is the size of the segment that ends.
     """
 
-    def __init__(self, name: SegmentName, head: bytes, size: int) -> None:
+    def __init__(self, name: SegmentName, header: bytes, size: int) -> None:
         self.name = name
-        self.head = head
+        self.header = header
         self.size = size
 
 
@@ -57,7 +57,7 @@ class WriteBatch:
         self.size = 0
         self.sync = False
         self.last_index = 0
-        self.cut: Cut | None = None
+        self.cut: SegmentCut | None = None
 
 
 class Encoder:
@@ -101,19 +101,19 @@ class Encoder:
             batch.sync = True
             self._add_entries(entries, batch.chunks)
         if state is not None and state != EMPTY_HARD_STATE:
-            last = self.state
+            previous = self.state
             # If a member returned to an earlier term, it could vote twice in that term.
-            assert state.term >= last.term, (state.term, last.term)
-            if state.vote != last.vote or state.term != last.term:
+            assert state.term >= previous.term, (state.term, previous.term)
+            if state.vote != previous.vote or state.term != previous.term:
                 batch.sync = True
             self.state = state
-            self._add(RecordType.STATE, codec.encode_hard_state(state), batch.chunks)
+            self._add_record(RecordType.STATE, codec.encode_hard_state(state), batch.chunks)
         batch.size = self.offset - batch.offset
         batch.last_index = self.last_index
         # As in etcd, segments end only between batches, so they may exceed this size.
         if self.offset >= self.segment_size:
             # The old segment must be complete on disk before a new one exists.
-            batch.cut = self._cut()
+            batch.cut = self._cut_segment()
             batch.sync = True
         return batch
 
@@ -124,7 +124,7 @@ class Encoder:
         snapshot has no conf state.
         """
         batch = WriteBatch(self.sequence, self.offset)
-        self._add(RecordType.SNAPSHOT, snapshot.encode(), batch.chunks)
+        self._add_record(RecordType.SNAPSHOT, snapshot.encode(), batch.chunks)
         # A snapshot from the leader may be ahead of all entries. The next entry follows the
         # snapshot.
         self.last_index = max(self.last_index, snapshot.index)
@@ -133,7 +133,7 @@ class Encoder:
         batch.sync = True
         return batch
 
-    def begin_segment(self) -> bytes:
+    def encode_segment_header(self) -> bytes:
         """Return the first bytes of a segment: the chain's value, the metadata, and the last hard
         state.
 
@@ -141,16 +141,16 @@ class Encoder:
         purged.
         """
         assert self.offset == 0, self.offset
-        head = encode_frame(RecordType.CRC, self.crc, None)
-        self.offset = len(head)
-        chunks = [head]
+        header = encode_frame(RecordType.CRC, self.crc, None)
+        self.offset = len(header)
+        chunks = [header]
         # The metadata is the same in every segment. etcd also refuses logs in which it differs.
-        self._add(RecordType.METADATA, self._metadata, chunks)
+        self._add_record(RecordType.METADATA, self._metadata, chunks)
         if self.state != EMPTY_HARD_STATE:
-            self._add(RecordType.STATE, codec.encode_hard_state(self.state), chunks)
+            self._add_record(RecordType.STATE, codec.encode_hard_state(self.state), chunks)
         return b"".join(chunks)
 
-    def _cut(self) -> Cut:
+    def _cut_segment(self) -> SegmentCut:
         """Continue at the start of the next segment, which is named after the index of the next
         entry."""
         size = self.offset
@@ -158,9 +158,9 @@ class Encoder:
         # The checksum chain continues: the next segment starts with the last value of this one.
         self.offset = 0
         name = SegmentName(self.sequence, self.last_index + 1)
-        return Cut(name, self.begin_segment(), size)
+        return SegmentCut(name, self.encode_segment_header(), size)
 
-    def _add(self, kind: RecordType, data: bytes, chunks: list[bytes]) -> None:
+    def _add_record(self, kind: RecordType, data: bytes, chunks: list[bytes]) -> None:
         # The checksum in a record also covers the record's own data.
         self.crc = extend(self.crc, data)
         frame = encode_frame(kind, self.crc, data)
@@ -180,9 +180,9 @@ class Encoder:
             data = codec.encode_entry(entry)
             crc = extend(crc, data)
             # For fifteen out of sixteen checksums, the bytes around them come from a table.
-            if crc >= FIVE_BYTES:
-                head, middle, padding, size = _shapes[len(data)]
-                chunks += (head, long_checksum(crc), middle, data, padding)
+            if crc >= MIN_FIVE_BYTE_CRC:
+                header, data_header, padding, size = _frame_layouts[len(data)]
+                chunks += (header, encode_crc_varint(crc), data_header, data, padding)
                 offset += size
             else:
                 frame = encode_frame(RecordType.ENTRY, crc, data)

@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.common.log import get_logger
-from kvorum.member.wal.errors import SegmentLocked
+from kvorum.member.wal.errors import SegmentLockedError
 
-PRIVATE_FILE: Final = 0o600
-PRIVATE_DIRECTORY: Final = 0o700
-_PIECE: Final = 1 << 20
-"""The number of bytes that `rewrite` reads and writes at a time."""
+PRIVATE_FILE_MODE: Final = 0o600
+PRIVATE_DIRECTORY_MODE: Final = 0o700
+_REWRITE_CHUNK_BYTES: Final = 1 << 20
+"""The number of bytes that `rewrite_to_mark_dirty` reads and writes at a time."""
 
 # struct flock on 64-bit Linux: type, whence, start, length (0 means to the end), pid.
 _WRITE_LOCK: Final = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
@@ -53,23 +53,23 @@ def try_lock(fd: int) -> bool:
 
 
 def open_locked(path: Path, flags: int) -> int:
-    """Open and lock a file, and return its descriptor. Raises `SegmentLocked` or OSError."""
+    """Open and lock a file, and return its descriptor. Raises `SegmentLockedError` or OSError."""
     # O_CLOEXEC prevents child processes from inheriting the descriptor, which would keep the lock
     # after this process has exited.
-    fd = os.open(path, flags | os.O_CLOEXEC, PRIVATE_FILE)
+    fd = os.open(path, flags | os.O_CLOEXEC, PRIVATE_FILE_MODE)
     try:
         if not try_lock(fd):
-            raise SegmentLocked(path, "locked by another process")
+            raise SegmentLockedError(path, "locked by another process")
     except BaseException:
         os.close(fd)
         raise
     return fd
 
 
-def open_empty(path: Path, size: int) -> int:
+def open_preallocated(path: Path, size: int) -> int:
     """Open and lock a file of ``size`` zeros, with its disk space reserved.
 
-    Returns the file descriptor. Raises `SegmentLocked`, or OSError after deleting the file.
+    Returns the file descriptor. Raises `SegmentLockedError`, or OSError after deleting the file.
     """
     fd = open_locked(path, os.O_RDWR | os.O_CREAT)
     try:
@@ -110,7 +110,7 @@ def zero_to_end(fd: int, offset: int) -> None:
     assert os.fstat(fd).st_size == size, (os.fstat(fd).st_size, size)
 
 
-def rewrite(fd: int, size: int) -> None:
+def rewrite_to_mark_dirty(fd: int, size: int) -> None:
     """Write the first ``size`` bytes again without changes, so that the next sync puts them on
     disk.
 
@@ -120,17 +120,19 @@ def rewrite(fd: int, size: int) -> None:
     """
     offset = 0
     while offset < size:
-        data = os.pread(fd, min(_PIECE, size - offset), offset)
+        data = os.pread(fd, min(_REWRITE_CHUNK_BYTES, size - offset), offset)
         assert data, (offset, size)  # if the file were too short, this would never end
         offset += os.pwrite(fd, data, offset)
 
 
 def make_private_directory(path: Path) -> None:
     """Create a directory that only its owner can access, unless it exists."""
-    path.mkdir(mode=PRIVATE_DIRECTORY, parents=True, exist_ok=True)
+    path.mkdir(mode=PRIVATE_DIRECTORY_MODE, parents=True, exist_ok=True)
 
 
-def purge(directory: Path, suffix: str, keep: int, limit: int | None = None) -> list[Path]:
+def purge_oldest_files(
+    directory: Path, suffix: str, keep: int, limit: int | None = None
+) -> list[Path]:
     """Delete the oldest files whose names end in ``suffix``, until ``keep`` are left or
     ``limit`` are deleted.
 
@@ -149,7 +151,7 @@ def purge(directory: Path, suffix: str, keep: int, limit: int | None = None) -> 
             fd = open_locked(path, os.O_WRONLY)
         except FileNotFoundError:  # deleted since it was listed
             continue
-        except SegmentLocked:
+        except SegmentLockedError:
             break
         try:
             # Delete the file while it is locked, so that nobody can open it as a log in between.

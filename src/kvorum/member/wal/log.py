@@ -13,7 +13,7 @@ itself::
     ...                                         # call fdatasync(fd) and measure the time
     written, synced = log.finish(seconds, None)
 
-Responses and messages that depend on a batch must wait until ``write`` or ``finish`` has returned.
+Responses and messages that depend on a batch must wait until ``write`` or ``finish_external_sync`` has returned.
 """
 
 from __future__ import annotations
@@ -33,31 +33,36 @@ from kvorum.common.directories import fsync_directory, sync_data, sync_file
 from kvorum.common.log import get_logger
 from kvorum.member.raft.types import Entry, HardState
 from kvorum.member.wal import names
-from kvorum.member.wal.creation import create_first_segment, sync_names
-from kvorum.member.wal.decoder import open_source
-from kvorum.member.wal.encoder import SEGMENT_SIZE, Cut, Encoder, WriteBatch
-from kvorum.member.wal.errors import UnexpectedEOF, WALError, WriteFailed
-from kvorum.member.wal.files import open_locked, purge, rewrite, zero_to_end
+from kvorum.member.wal.creation import create_first_segment, fsync_directory_and_parent
+from kvorum.member.wal.decoder import open_segment_for_reading
+from kvorum.member.wal.encoder import SEGMENT_SIZE, Encoder, SegmentCut, WriteBatch
+from kvorum.member.wal.errors import UnexpectedEOFError, WALError, WALWriteError
+from kvorum.member.wal.files import (
+    open_locked,
+    purge_oldest_files,
+    rewrite_to_mark_dirty,
+    zero_to_end,
+)
 from kvorum.member.wal.names import SegmentName
 from kvorum.member.wal.preallocator import Preallocator
-from kvorum.member.wal.reading import START, Collector, ReadResult
-from kvorum.member.wal.repair import repair
+from kvorum.member.wal.reading import INITIAL_SNAPSHOT, ReadResult, RecordCollector
+from kvorum.member.wal.repair import repair_torn_tail
 from kvorum.member.wal.snapshot import SnapshotRecord
 
-DEFER_LIMIT: Final = 128 * 1024
+MAX_BUFFERED_BYTES: Final = 128 * 1024
 """How many bytes can wait in memory for the next batch that needs a sync, as in etcd.
 
 Only batches that need no sync can wait. They contain only commit indexes, which a member can lose
 without harm.
 """
 
-SLOW_SYNC: Final = 1.0
+SLOW_SYNC_SECONDS: Final = 1.0
 """Syncs that take longer than this, in seconds, are logged as slow."""
 
 lg = get_logger(__name__)
 
 
-class DiskTimes(NamedTuple):
+class WriteSyncDurations(NamedTuple):
     """The time that the system needed for writes, and the time for syncs, in seconds."""
 
     write: float
@@ -77,7 +82,7 @@ class WAL:
 
     It is open for appending or, between `open` and `read_all`, for reading. `encode` and
     `encode_snapshot` must be called from a single thread. The methods that write can be called from
-    any thread, but only one at a time. `release_to` and `purge` can be called at any time.
+    any thread, but only one at a time. `release_locks_to` and `purge` can be called at any time.
     ``unsafe_no_fsync`` disables syncs, so a power failure may lose data that the member has
     acknowledged.
     """
@@ -87,7 +92,7 @@ class WAL:
         directory: Path,
         segments: list[Segment],
         *,
-        start: SnapshotRecord = START,
+        start: SnapshotRecord = INITIAL_SNAPSHOT,
         segment_size: int = SEGMENT_SIZE,
         unsafe_no_fsync: bool = False,
     ) -> None:
@@ -99,20 +104,20 @@ class WAL:
         self.directory = directory
         self.encoder: Encoder | None = None
         """Set once `read_all` has found the end of the log."""
-        self.failed: WALError | None = None
+        self.write_error: WALError | None = None
         """The first error of a write. All later calls that encode or write raise it again."""
-        self._start = start
+        self._start_snapshot = start
         self._segments = segments
         """Oldest first, with consecutive sequence numbers.
 
         Only the last one, the tail, is written.
         """
-        # `release_to` runs on the event loop while a cut may add a segment in the log's thread.
+        # `release_locks_to` runs on the event loop while a cut may add a segment in the log's thread.
         self._segments_lock = threading.Lock()
         self._segment_size = segment_size
         self._no_fsync = unsafe_no_fsync
         self._directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        self._next: Preallocator | None = None
+        self._preallocator: Preallocator | None = None
         self._closed = False
         # Only the thread that writes uses these. The tail is written up to `_offset`. The chunks in
         # `_pending`, with a total of `_pending_size` bytes, come next and are not in the file yet.
@@ -134,14 +139,16 @@ class WAL:
         """Create a log that is ready for appending.
 
         A rename makes it visible only when it is complete. ``metadata`` is repeated in every
-        segment. ``segment_size`` is in bytes. Raises `LogExists`, or `WriteFailed` if the disk
+        segment. ``segment_size`` is in bytes. Raises `LogExistsError`, or `WALWriteError` if the disk
         reports an error.
         """
         encoder = Encoder(metadata, segment_size=segment_size)
         # As in etcd, every log starts with the record of a snapshot at index 0.
-        head = encoder.begin_segment() + b"".join(encoder.encode_snapshot(START).chunks)
+        header = encoder.encode_segment_header() + b"".join(
+            encoder.encode_snapshot(INITIAL_SNAPSHOT).chunks
+        )
         try:
-            fd = create_first_segment(directory, head, segment_size)
+            fd = create_first_segment(directory, header, segment_size)
             log = cls(
                 directory,
                 [Segment(SegmentName(0, 0), fd)],
@@ -149,31 +156,31 @@ class WAL:
                 unsafe_no_fsync=unsafe_no_fsync,
             )
             try:
-                sync_names(directory)
+                fsync_directory_and_parent(directory)
             except OSError:
-                log.abandon()
+                log.discard_new_log()
                 raise
         except OSError as error:
-            raise WriteFailed(directory, f"cannot create the log: {error}") from error
-        log._begin_appending(encoder, len(head))
+            raise WALWriteError(directory, f"cannot create the log: {error}") from error
+        log._begin_appending(encoder, len(header))
         return log
 
     @classmethod
     def open(
         cls,
         directory: Path,
-        snapshot: SnapshotRecord = START,
+        snapshot: SnapshotRecord = INITIAL_SNAPSHOT,
         *,
         segment_size: int = SEGMENT_SIZE,
         unsafe_no_fsync: bool = False,
     ) -> Self:
         """Open and lock the segments that follow ``snapshot``. Call `read_all` next.
 
-        Raises `LogNotFound`, `BrokenSequence` or `SegmentLocked`.
+        Raises `LogNotFoundError`, `MissingSegmentError` or `SegmentLockedError`.
         """
         return cls(
             directory,
-            _lock_segments(directory, names.select(directory, snapshot.index)),
+            _lock_segments(directory, names.select_segments_after(directory, snapshot.index)),
             start=snapshot,
             segment_size=segment_size,
             unsafe_no_fsync=unsafe_no_fsync,
@@ -182,7 +189,7 @@ class WAL:
     def read_all(self) -> ReadResult:
         """Read the log to its end, and make it ready for appending.
 
-        Raises `UnexpectedEOF` for a torn record at the end, which `repair` removes, and other kinds
+        Raises `UnexpectedEOFError` for a torn record at the end, which `repair_torn_tail` removes, and other kinds
         of `WALError` for damage that must not be repaired. Everything after the last record is
         overwritten with zeros.
 
@@ -192,11 +199,14 @@ class WAL:
         vote again in the same term.
         """
         assert self.encoder is None, "a log is read once"
-        sources = [open_source(self._path(segment), segment.fd) for segment in self._segments]
+        sources = [
+            open_segment_for_reading(self._segment_path(segment), segment.fd)
+            for segment in self._segments
+        ]
         try:
-            collector = Collector(sources, self._start)
+            collector = RecordCollector(sources, self._start_snapshot)
             collector.collect()
-            result = collector.result()
+            result = collector.build_result()
         finally:
             for source in sources:
                 source.file.close()
@@ -210,13 +220,13 @@ class WAL:
             if not self._no_fsync:
                 # Only the tail needs this, because the earlier segments were synced when they
                 # ended.
-                rewrite(tail.fd, decoder.offset)
+                rewrite_to_mark_dirty(tail.fd, decoder.offset)
                 sync_data(tail.fd)
                 fsync_directory(self.directory)
                 fsync_directory(self.directory.parent)
         except OSError as error:
-            raise WriteFailed(
-                self._path(tail), f"cannot prepare the segment for writing: {error}"
+            raise WALWriteError(
+                self._segment_path(tail), f"cannot prepare the segment for writing: {error}"
             ) from error
         # The encoder continues where the decoder stopped, in the same file and with the same
         # checksum.
@@ -238,8 +248,8 @@ class WAL:
         The indexes of the entries must be consecutive. The first entry either follows the last one
         in the log, or has a lower index because a new leader replaces entries.
         """
-        if self.failed is not None:
-            raise self.failed
+        if self.write_error is not None:
+            raise self.write_error
         encoder = self.encoder
         assert encoder is not None, "read_all comes first"
         if entries:
@@ -255,54 +265,54 @@ class WAL:
         Write the batch only after the snapshot's file has been synced. After a restart, the record
         is taken as proof that the snapshot exists.
         """
-        if self.failed is not None:
-            raise self.failed
+        if self.write_error is not None:
+            raise self.write_error
         assert self.encoder is not None, "read_all comes first"
         return self.encoder.encode_snapshot(snapshot)
 
-    def write(self, batch: WriteBatch) -> DiskTimes:
+    def write(self, batch: WriteBatch) -> WriteSyncDurations:
         """Write a batch, and sync it if `WriteBatch.sync` is set. See `write_all`."""
         return self.write_all((batch,))
 
-    def write_all(self, batches: Iterable[WriteBatch]) -> DiskTimes:
+    def write_all(self, batches: Iterable[WriteBatch]) -> WriteSyncDurations:
         """Write batches in the given order, with a single write and a single sync if there is no
         cut.
 
-        Raises `WriteFailed`. After that, the log refuses all writes, because it is unknown how much
+        Raises `WALWriteError`. After that, the log refuses all writes, because it is unknown how much
         of the failed write is on disk. A new process must read the log again.
         """
-        return self._carry_out(lambda: self._write_batches(batches))
+        return self._run_write_operation(lambda: self._write_batches(batches))
 
-    def begin(self, batches: Iterable[WriteBatch]) -> int:
+    def begin_external_sync(self, batches: Iterable[WriteBatch]) -> int:
         """Write batches, and leave the sync to the caller.
 
         At least one batch must need a sync, and none may contain a cut. Returns the file descriptor
-        to sync. The next call that writes must be `finish`. Raises `WriteFailed`, like `write_all`.
+        to sync. The next call that writes must be `finish_external_sync`. Raises `WALWriteError`, like `write_all`.
         """
-        self._carry_out(lambda: self._write_unsynced(batches))
+        self._run_write_operation(lambda: self._write_unsynced(batches))
         return self._segments[-1].fd
 
-    def finish(self, seconds: float, error: OSError | None) -> DiskTimes:
-        """Record that the sync requested by `begin` took ``seconds``, or failed with ``error``.
+    def finish_external_sync(self, seconds: float, error: OSError | None) -> WriteSyncDurations:
+        """Record that the sync requested by `begin_external_sync` took ``seconds``, or failed with ``error``.
 
-        Raises `WriteFailed`, like `write_all`.
+        Raises `WALWriteError`, like `write_all`.
         """
         assert not self._pending, f"{len(self._pending)} chunks came after `begin`"
-        if self.failed is not None:
-            raise self.failed
+        if self.write_error is not None:
+            raise self.write_error
         if error is not None:
-            raise self._fail(error) from error
-        self._count_sync(seconds)
-        return DiskTimes(self._write_seconds, self._sync_seconds)
+            raise self._mark_failed(error) from error
+        self._record_sync_duration(seconds)
+        return WriteSyncDurations(self._write_seconds, self._sync_seconds)
 
-    def sync(self) -> DiskTimes:
-        """Write and sync the batches that wait in memory (see `DEFER_LIMIT`).
+    def sync(self) -> WriteSyncDurations:
+        """Write and sync the batches that wait in memory (see `MAX_BUFFERED_BYTES`).
 
-        Raises `WriteFailed`.
+        Raises `WALWriteError`.
         """
-        return self._carry_out(self._flush_and_sync)
+        return self._run_write_operation(self._flush_and_sync)
 
-    def release_to(self, index: int) -> None:
+    def release_locks_to(self, index: int) -> None:
         """Unlock the segments that are not needed for a restart from the snapshot at ``index``.
 
         `purge` can then delete them. The last segment that starts below ``index``, and all later
@@ -310,70 +320,70 @@ class WAL:
         """
         # The locks tell `purge` and etcd's tools which segments are still needed.
         with self._segments_lock:
-            held = self._segments
-            first_kept = len(held) - 1
-            for position, segment in enumerate(held):
+            segments = self._segments
+            first_needed = len(segments) - 1
+            for position, segment in enumerate(segments):
                 if segment.name.first_index >= index:
                     # The entries from ``index`` on may start in the previous segment.
-                    first_kept = position - 1
+                    first_needed = position - 1
                     break
-            for segment in held[: max(0, first_kept)]:
+            for segment in segments[: max(0, first_needed)]:
                 os.close(segment.fd)
-            del held[: max(0, first_kept)]
-            assert held, "the tail is never released"
+            del segments[: max(0, first_needed)]
+            assert segments, "the tail is never released"
 
     def purge(self, max_wals: int, limit: int | None = None) -> list[Path]:
         """Delete the oldest unlocked segments until ``max_wals`` are left or ``limit`` are deleted.
 
         Returns the deleted files. This call blocks.
         """
-        return purge(self.directory, ".wal", max_wals, limit)
+        return purge_oldest_files(self.directory, ".wal", max_wals, limit)
 
     def close(self) -> None:
         """Write and sync everything that waits in memory, unless the log has failed, and close the
         files.
 
-        No other thread may be writing at this point. Raises `WriteFailed`.
+        No other thread may be writing at this point. Raises `WALWriteError`.
         """
         if self._closed:
             return
         self._closed = True
         try:
             # A log that was not read to its end has nothing to write.
-            if self.failed is None and self.encoder is not None:
+            if self.write_error is None and self.encoder is not None:
                 self.sync()
         finally:
-            self._release_files()
+            self._close_files()
 
     def _begin_appending(self, encoder: Encoder, offset: int) -> None:
         """Make the log ready for `encode` and `write`. ``offset`` is the end of the tail."""
         assert encoder.offset == offset, (encoder.offset, offset)
         self.encoder = encoder
         self._offset = offset
-        self._next = Preallocator(self.directory, self._segment_size)
+        self._preallocator = Preallocator(self.directory, self._segment_size)
         if offset == 0:
-            # `repair` has truncated the tail completely. Every segment needs its head, because a
+            # `repair_torn_tail` has truncated the tail completely. Every segment needs its head, because a
             # later start may read the log from here.
-            self._keep_back([head := encoder.begin_segment()], len(head))
+            self._buffer_chunks([header := encoder.encode_segment_header()], len(header))
 
-    def _carry_out(self, work: Callable[[], None]) -> DiskTimes:
-        """Run ``work``, which writes. If it fails, the log refuses all later writes."""
-        if self.failed is not None:
-            raise self.failed
+    def _run_write_operation(self, operation: Callable[[], None]) -> WriteSyncDurations:
+        """Run ``operation``, which writes. If it fails, the log refuses all later writes."""
+        if self.write_error is not None:
+            raise self.write_error
         # The times are measured by the functions that write and sync, and returned for the metrics.
         self._write_seconds = self._sync_seconds = 0.0
         try:
-            work()
+            operation()
         except Exception as error:
-            raise self._fail(error) from error
-        return DiskTimes(self._write_seconds, self._sync_seconds)
+            raise self._mark_failed(error) from error
+        return WriteSyncDurations(self._write_seconds, self._sync_seconds)
 
     def _write_unsynced(self, batches: Iterable[WriteBatch]) -> None:
         must_sync = False
         for batch in batches:
             assert batch.cut is None, "a cut takes more than one sync"
             must_sync = must_sync or batch.sync
-            self._take(batch)
+            self._buffer_batch(batch)
         assert must_sync, "nothing is to be synced"
         self._flush()
 
@@ -381,32 +391,32 @@ class WAL:
         """Write ``batches`` with their cuts, and sync them if at least one of them needs it."""
         must_sync = False
         for batch in batches:
-            self._take(batch)
+            self._buffer_batch(batch)
             must_sync = must_sync or batch.sync
             if batch.cut is not None:
-                self._cut(batch.cut)  # this syncs everything before it
+                self._cut_segment(batch.cut)  # this syncs everything before it
                 must_sync = False
         if must_sync:
             if failpoint.active:
-                began = time.perf_counter()
+                started_at = time.perf_counter()
                 failpoint.hit("walBeforeSync")
                 # Include delays from the failpoint in the measured time.
-                self._sync_seconds += time.perf_counter() - began
+                self._sync_seconds += time.perf_counter() - started_at
             self._flush_and_sync()
             if failpoint.active:
                 failpoint.hit("walAfterSync")
-        elif self._pending_size > DEFER_LIMIT:
+        elif self._pending_size > MAX_BUFFERED_BYTES:
             self._flush()  # without a sync, because this only needs to free memory
 
-    def _take(self, batch: WriteBatch) -> None:
+    def _buffer_batch(self, batch: WriteBatch) -> None:
         """Check that a batch continues the log, and keep it in memory."""
         end = (self._segments[-1].name.sequence, self._offset + self._pending_size)
-        place = (batch.sequence, batch.offset)
+        position = (batch.sequence, batch.offset)
         # After a restart, a batch in the wrong place would look like damage.
-        assert place == end, f"batches are written out of order: one for {place} at {end}"
-        self._keep_back(batch.chunks, batch.size)
+        assert position == end, f"batches are written out of order: one for {position} at {end}"
+        self._buffer_chunks(batch.chunks, batch.size)
 
-    def _keep_back(self, chunks: list[bytes], size: int) -> None:
+    def _buffer_chunks(self, chunks: list[bytes], size: int) -> None:
         self._pending.extend(chunks)
         self._pending_size += size
 
@@ -425,33 +435,33 @@ class WAL:
         self._flush()
         self._fdatasync(self._segments[-1])
 
-    def _cut(self, cut: Cut) -> None:
+    def _cut_segment(self, cut: SegmentCut) -> None:
         """End the tail and start the next segment.
 
         Each step is synced before the next one. Wherever this is interrupted, every file with the
         name of a segment has its head, and all segments except the last are complete.
         """
-        assert self._next is not None
+        assert self._preallocator is not None
         self._flush()
         tail = self._segments[-1]
         assert self._offset == cut.size, (self._offset, cut.size)
         assert cut.name.sequence == tail.name.sequence + 1, (cut.name, tail.name)
         # As in etcd, a finished segment ends with its last record.
         os.ftruncate(tail.fd, cut.size)
-        # The old segment must be complete on disk before a new one exists, because `repair` only
+        # The old segment must be complete on disk before a new one exists, because `repair_torn_tail` only
         # repairs the end of the last one.
         self._fdatasync(tail)
-        temporary, fd = self._next.take()
+        temp_path, fd = self._preallocator.take_file()
         segment = Segment(cut.name, fd)
         # Add the segment before anything can fail, so that its descriptor is closed with the log.
         with self._segments_lock:
             self._segments.append(segment)
-        self._pwrite(segment, cut.head, 0)
-        self._offset = len(cut.head)
+        self._pwrite(segment, cut.header, 0)
+        self._offset = len(cut.header)
         self._fdatasync(segment)
-        path = self._path(segment)
+        path = self._segment_path(segment)
         # The head is on disk, so the file can now become part of the log.
-        os.rename(temporary, path)
+        os.rename(temp_path, path)
         # Sync the new name. Otherwise, a power failure could lose the file and the entries in it.
         sync_file(self._directory_fd)
         lg.info("created a new WAL segment", path=str(path))
@@ -461,62 +471,62 @@ class WAL:
 
         Raises WriteFailed if some of the data was not written.
         """
-        started = time.perf_counter()
+        started_at = time.perf_counter()
         written = os.pwrite(segment.fd, data, offset)
-        self._write_seconds += time.perf_counter() - started
+        self._write_seconds += time.perf_counter() - started_at
         # On a full disk, a write can be incomplete without raising an error.
         if written != len(data):
-            why = f"only {written} of {len(data)} bytes were written"
-            raise WriteFailed(self._path(segment), why, offset=offset)
+            reason = f"only {written} of {len(data)} bytes were written"
+            raise WALWriteError(self._segment_path(segment), reason, offset=offset)
 
     def _fdatasync(self, segment: Segment) -> None:
         """Sync a segment, unless syncs are disabled, and measure the time."""
         if self._no_fsync:
             return
-        started = time.perf_counter()
+        started_at = time.perf_counter()
         sync_data(segment.fd)
-        self._count_sync(time.perf_counter() - started)
+        self._record_sync_duration(time.perf_counter() - started_at)
 
-    def _count_sync(self, took: float) -> None:
+    def _record_sync_duration(self, seconds: float) -> None:
         """Add the duration of a sync to the total, and log it if the sync was slow."""
-        self._sync_seconds += took
-        if took > SLOW_SYNC:
-            expected = timedelta(seconds=SLOW_SYNC)
-            lg.warn("slow fdatasync", took=timedelta(seconds=took), expected_duration=expected)
+        self._sync_seconds += seconds
+        if seconds > SLOW_SYNC_SECONDS:
+            expected = timedelta(seconds=SLOW_SYNC_SECONDS)
+            lg.warn("slow fdatasync", took=timedelta(seconds=seconds), expected_duration=expected)
 
-    def _fail(self, error: Exception) -> WALError:
+    def _mark_failed(self, error: Exception) -> WALError:
         """Refuse all later writes, and return ``error`` as the `WALError` to raise."""
         if not isinstance(error, WALError):
-            path = self._path(self._segments[-1])
-            error = WriteFailed(path, f"{type(error).__name__}: {error}", offset=self._offset)
-        self.failed = error
+            path = self._segment_path(self._segments[-1])
+            error = WALWriteError(path, f"{type(error).__name__}: {error}", offset=self._offset)
+        self.write_error = error
         return error
 
-    def _release_files(self) -> None:
+    def _close_files(self) -> None:
         """Close all files, which also releases the locks."""
-        if self._next is not None:
-            self._next.close()
+        if self._preallocator is not None:
+            self._preallocator.close()
         with self._segments_lock:
             for segment in self._segments:
                 os.close(segment.fd)
             self._segments.clear()
         os.close(self._directory_fd)
 
-    def abandon(self) -> None:
+    def discard_new_log(self) -> None:
         """Delete a new log whose name could not be synced, because it might disappear in a power
         failure."""
-        path = self._path(self._segments[0])
+        path = self._segment_path(self._segments[0])
         self._closed = True
-        self._release_files()
+        self._close_files()
         path.unlink()
 
-    def _path(self, segment: Segment) -> Path:
+    def _segment_path(self, segment: Segment) -> Path:
         return self.directory / str(segment.name)
 
 
 def open_log(
     directory: Path,
-    snapshot: SnapshotRecord = START,
+    snapshot: SnapshotRecord = INITIAL_SNAPSHOT,
     *,
     segment_size: int = SEGMENT_SIZE,
     unsafe_no_fsync: bool = False,
@@ -532,13 +542,13 @@ def open_log(
         )
         try:
             return log, log.read_all()
-        except UnexpectedEOF as torn:
+        except UnexpectedEOFError as error:
             log.close()
-            # The log must be closed first, because `repair` locks the last segment.
+            # The log must be closed first, because `repair_torn_tail` locks the last segment.
             if not may_repair:
                 raise
-            lg.warn("failed to read WAL, trying to repair", error=str(torn))
-            repair(directory)
+            lg.warn("failed to read WAL, trying to repair", error=str(error))
+            repair_torn_tail(directory)
         except BaseException:
             log.close()
             raise
@@ -546,18 +556,18 @@ def open_log(
 
 
 def _lock_segments(directory: Path, selected: list[SegmentName]) -> list[Segment]:
-    """Open and lock the ``selected`` segments. Raises `SegmentLocked` if one is already locked."""
+    """Open and lock the ``selected`` segments. Raises `SegmentLockedError` if one is already locked."""
     segments: list[Segment] = []
-    with ExitStack() as opened:
+    with ExitStack() as stack:
         for name in selected:
             path = directory / str(name)
             try:
                 fd = open_locked(path, os.O_RDWR)
             except OSError as error:
                 raise WALError(path, error.strerror or str(error)) from error
-            opened.callback(os.close, fd)
+            stack.callback(os.close, fd)
             segments.append(Segment(name, fd))
         # All segments are locked and stay open. If there was an error before this line, the stack
         # closes them.
-        opened.pop_all()
+        stack.pop_all()
     return segments

@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvorum.common.log import get_logger
-from kvorum.member.wal.errors import BrokenSequence, LogNotFound
+from kvorum.member.wal.errors import LogNotFoundError, MissingSegmentError
 
-FORMER_LOG_PREFIX: Final = "damaged-"
+QUARANTINE_DIR_PREFIX: Final = "damaged-"
 """The prefix of subdirectories in which a repair has set a log aside."""
-_NAME: Final = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
+_NAME_PATTERN: Final = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
 
 lg = get_logger()
 
@@ -34,14 +34,14 @@ class SegmentName(NamedTuple):
         return f"{self.sequence:016x}-{self.first_index:016x}.wal"
 
 
-def parse(name: str) -> SegmentName | None:
+def parse_segment_name(name: str) -> SegmentName | None:
     """Return the numbers in a segment's file name, or None if ``name`` belongs to another kind of
     file."""
-    match = _NAME.fullmatch(name)
+    match = _NAME_PATTERN.fullmatch(name)
     return SegmentName(int(match[1], 16), int(match[2], 16)) if match else None
 
 
-def exists(directory: Path) -> bool:
+def wal_exists(directory: Path) -> bool:
     """Whether the directory contains a log.
 
     The first segment gets its name only when it is complete, so an interrupted `WAL.create` leaves
@@ -51,36 +51,36 @@ def exists(directory: Path) -> bool:
 
 
 def list_segments(directory: Path) -> list[SegmentName]:
-    """Return the names of all segments, oldest first. Raises `LogNotFound` if there are none.
+    """Return the names of all segments, oldest first. Raises `LogNotFoundError` if there are none.
 
     Other files are ignored. This logs a warning unless they are preallocated files, which end in
     ``.tmp``.
     """
-    found = []
+    segments = []
     try:
         entries = [path.name for path in directory.iterdir()]
     except FileNotFoundError:
-        raise LogNotFound(directory, "the directory does not exist") from None
+        raise LogNotFoundError(directory, "the directory does not exist") from None
     for entry in entries:
-        name = parse(entry)
+        name = parse_segment_name(entry)
         if name is not None:
-            found.append(name)
-        elif not (entry.endswith(".tmp") or entry.startswith(FORMER_LOG_PREFIX)):
+            segments.append(name)
+        elif not (entry.endswith(".tmp") or entry.startswith(QUARANTINE_DIR_PREFIX)):
             # Files that are prepared for the next segment end in .tmp (see preallocator.py).
             lg.warn("ignored file in WAL directory", path=entry)
-    if not found:
-        raise LogNotFound(directory, "the directory contains no segments")
-    return sorted(found)
+    if not segments:
+        raise LogNotFoundError(directory, "the directory contains no segments")
+    return sorted(segments)
 
 
-def select(directory: Path, index: int) -> list[SegmentName]:
+def select_segments_after(directory: Path, index: int) -> list[SegmentName]:
     """Return the segments with all entries after the snapshot at ``index``, oldest first.
 
     The first of them is the last segment whose name contains ``index`` or less. When it was
     created, the log ended at or before ``index``, so older segments contain no later entries that
     are still valid.
 
-    Raises `LogNotFound` if the oldest segment starts too late, and `BrokenSequence` if one is
+    Raises `LogNotFoundError` if the oldest segment starts too late, and `MissingSegmentError` if one is
     missing.
     """
     assert index >= 0, index
@@ -88,14 +88,16 @@ def select(directory: Path, index: int) -> list[SegmentName]:
     start = next((i for i in range(len(names) - 1, -1, -1) if names[i].first_index <= index), None)
     if start is None:
         oldest = names[0].first_index
-        why = f"no segment contains index {index}: the oldest one starts at {oldest}"
-        raise LogNotFound(directory, why)
+        reason = f"no segment contains index {index}: the oldest one starts at {oldest}"
+        raise LogNotFoundError(directory, reason)
     for before, after in pairwise(names[start:]):
         if after.sequence != before.sequence + 1:
-            raise BrokenSequence(directory, f"a segment is missing between {before} and {after}")
+            raise MissingSegmentError(
+                directory, f"a segment is missing between {before} and {after}"
+            )
     return names[start:]
 
 
 def has_first_segment(directory: Path) -> bool:
     """Whether there is a log from which no segment has been purged."""
-    return exists(directory) and list_segments(directory)[0].sequence == 0
+    return wal_exists(directory) and list_segments(directory)[0].sequence == 0

@@ -7,7 +7,7 @@ import threading
 from pathlib import Path
 
 from kvorum.common.log import get_logger
-from kvorum.member.wal.files import open_empty, remove_quietly
+from kvorum.member.wal.files import open_preallocated, remove_quietly
 
 lg = get_logger()
 
@@ -16,7 +16,7 @@ class Preallocator:
     """Keeps one file of ``size`` bytes ready, which it creates in a separate thread.
 
     The files are called ``0.tmp`` and ``1.tmp`` in turn, because the next file is created while the
-    previous one still has its temporary name. ``failed`` is the error of the last attempt in the
+    previous one still has its temporary name. ``last_error`` is the error of the last attempt in the
     thread, or None.
     """
 
@@ -24,52 +24,54 @@ class Preallocator:
         self._directory = directory
         self._size = size
         self._count = 0
-        self._ready: tuple[Path, int] | None = None
-        self.failed: Exception | None = None
+        self._next_file: tuple[Path, int] | None = None
+        self.last_error: Exception | None = None
         # The first cut should not have to wait either.
-        self._start()
+        self._start_thread()
 
-    def take(self) -> tuple[Path, int]:
+    def take_file(self) -> tuple[Path, int]:
         """Return the file as (path, locked descriptor). The caller must rename and close it.
 
         If the thread could not create the file, this tries again, because disk space may be
-        available now. Raises OSError or `SegmentLocked` if that also fails.
+        available now. Raises OSError or `SegmentLockedError` if that also fails.
         """
         # Usually the thread finished long ago, because filling a segment takes longer than creating
         # one.
         self._thread.join()
-        if self._ready is None:
-            self.failed = None
-            self._ready = self._make()
-        taken, self._ready = self._ready, None
+        if self._next_file is None:
+            self.last_error = None
+            self._next_file = self._create_file()
+        file, self._next_file = self._next_file, None
         self._count += 1
-        self._start()
-        return taken
+        self._start_thread()
+        return file
 
     def close(self) -> None:
         """Delete the prepared file, because it is no longer needed."""
         self._thread.join()
-        if self._ready is not None:
-            path, fd = self._ready
+        if self._next_file is not None:
+            path, fd = self._next_file
             remove_quietly(path)
             os.close(fd)
-            self._ready = None
+            self._next_file = None
 
-    def _start(self) -> None:
-        assert self._ready is None, self._ready  # otherwise, its descriptor would be lost
-        self._thread = threading.Thread(target=self._run, name="wal-preallocate", daemon=True)
+    def _start_thread(self) -> None:
+        assert self._next_file is None, self._next_file  # otherwise, its descriptor would be lost
+        self._thread = threading.Thread(
+            target=self._preallocate_in_thread, name="wal-preallocate", daemon=True
+        )
         self._thread.start()
 
-    def _run(self) -> None:
-        """Create the file in the thread. `take` retries if this fails."""
+    def _preallocate_in_thread(self) -> None:
+        """Create the file in the thread. `take_file` retries if this fails."""
         try:
-            self._ready = self._make()
+            self._next_file = self._create_file()
         except Exception as error:
-            self.failed = error
-            why = "failed to preallocate space when creating a new WAL"
-            lg.error(why, size=self._size, error=str(error))
+            self.last_error = error
+            message = "failed to preallocate space when creating a new WAL"
+            lg.error(message, size=self._size, error=str(error))
 
-    def _make(self) -> tuple[Path, int]:
+    def _create_file(self) -> tuple[Path, int]:
         """Create a locked file of zeros, with its disk space reserved."""
         path = self._directory / f"{self._count % 2}.tmp"
-        return path, open_empty(path, self._size)
+        return path, open_preallocated(path, self._size)

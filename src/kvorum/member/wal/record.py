@@ -22,10 +22,10 @@ from google.protobuf.message import DecodeError
 from google_crc32c import extend
 
 from kvorum.common.pb import walpb
-from kvorum.member.raft.wire import read_varint, varint
+from kvorum.member.raft.wire import encode_varint, read_varint
 
-FRAME_HEAD: Final = 8
-SECTOR: Final = 512
+FRAME_HEADER_SIZE: Final = 8
+SECTOR_SIZE: Final = 512
 """The number of bytes that a disk writes atomically.
 
 Segments are preallocated with zeros, so after an interrupted write, each sector contains either all
@@ -50,7 +50,7 @@ class RecordType(IntEnum):
     """A `SnapshotRecord`, which confirms that a raft snapshot is on disk."""
 
 
-def length_word(length: int) -> bytes:
+def encode_length_word(length: int) -> bytes:
     """Return the 8 bytes that precede a record of ``length`` bytes."""
     assert 0 < length <= _LENGTH_MASK, length
     padding = -length % 8
@@ -58,7 +58,7 @@ def length_word(length: int) -> bytes:
     return (flag << _LENGTH_BITS | length).to_bytes(8, "little")
 
 
-def split_length_word(word: int) -> tuple[int, int]:
+def decode_length_word(word: int) -> tuple[int, int]:
     """Return the length of a record, and the number of padding bytes, from its length word."""
     # The lower bits of the top byte are meaningful only if its highest bit is set.
     padding = word >> _LENGTH_BITS & 7 if word >> 63 else 0
@@ -68,7 +68,7 @@ def split_length_word(word: int) -> tuple[int, int]:
 _pack_five_bytes: Final = Struct("<IB").pack
 
 
-def long_checksum(crc: int) -> bytes:
+def encode_crc_varint(crc: int) -> bytes:
     """Encode a checksum as a varint of five bytes, which is its shortest form if it is at least
     2**28. Checksums are random, so looking up their parts in tables would miss the CPU's caches."""
     groups = crc & 0x7F | crc << 1 & 0x7F00 | crc << 2 & 0x7F0000 | crc << 3 & 0x7F000000
@@ -82,11 +82,11 @@ def encode_frame(kind: RecordType, crc: int, data: bytes | None) -> bytes:
     """
     assert 0 <= crc < 1 << 32, crc
     assert data is not None or kind == RecordType.CRC, kind
-    record = b"\x08%c\x10%b" % (kind, varint(crc))
+    record = b"\x08%c\x10%b" % (kind, encode_varint(crc))
     if data is not None:
-        record += b"\x1a%b%b" % (varint(len(data)), data)
+        record += b"\x1a%b%b" % (encode_varint(len(data)), data)
     # The padding makes every frame start at a multiple of 8.
-    return length_word(len(record)) + record + bytes(-len(record) % 8)
+    return encode_length_word(len(record)) + record + bytes(-len(record) % 8)
 
 
 def parse_record(record: bytes) -> tuple[int, int, bytes]:
@@ -99,13 +99,13 @@ def parse_record(record: bytes) -> tuple[int, int, bytes]:
     with suppress(IndexError, ValueError):
         # Field 1 is the type (one byte), field 2 the checksum, field 3 the data.
         if record[0] == 0x08 and record[1] < 0x80 and record[2] == 0x10:
-            crc, at = read_varint(record, 3, end)
-            if at == end and crc < 1 << 32:
+            crc, pos = read_varint(record, 3, end)
+            if pos == end and crc < 1 << 32:
                 return record[1], crc, b""
-            if record[at] == 0x1A and crc < 1 << 32:
-                length, at = read_varint(record, at + 1, end)
-                if at + length == end:
-                    return record[1], crc, record[at:]
+            if record[pos] == 0x1A and crc < 1 << 32:
+                length, pos = read_varint(record, pos + 1, end)
+                if pos + length == end:
+                    return record[1], crc, record[pos:]
     try:
         message = walpb.Record.FromString(record)
     except DecodeError as error:
@@ -113,7 +113,7 @@ def parse_record(record: bytes) -> tuple[int, int, bytes]:
     return message.type, message.crc, message.data
 
 
-def own_length(frame: bytes, crc: int) -> int:
+def infer_record_length(frame: bytes, crc: int) -> int:
     """Return the length of the record at the start of a frame, as encoded in the record; 0 if
     damaged.
 
@@ -122,28 +122,28 @@ def own_length(frame: bytes, crc: int) -> int:
     try:
         if (frame[0], frame[2]) != (0x08, 0x10):
             return 0
-        stored, at = read_varint(frame, 3, len(frame))
-        length, start = read_varint(frame, at + 1, len(frame))
+        stored_crc, pos = read_varint(frame, 3, len(frame))
+        length, start = read_varint(frame, pos + 1, len(frame))
     except (IndexError, ValueError):
         return 0
     data = frame[start : start + length]
-    is_whole = frame[at] == 0x1A and len(data) == length and extend(crc, data) == stored
-    return start + length if is_whole else 0
+    is_intact = frame[pos] == 0x1A and len(data) == length and extend(crc, data) == stored_crc
+    return start + length if is_intact else 0
 
 
-def looks_torn(frame: bytes, offset: int) -> bool:
+def is_torn_write(frame: bytes, offset: int) -> bool:
     """Whether an interrupted write may have damaged a record, according to etcd's rule.
 
     ``frame`` is the record with its padding, which starts at ``offset`` in the file. The record is
     divided at the sector boundaries of the file. If one of the parts contains only zeros, that
     sector was never written.
     """
-    at = 0
+    pos = 0
     # The data of an intact record may also contain a sector of zeros, but this function is only
     # called for damaged ones.
-    while at < len(frame):
-        end = min(at + SECTOR - (offset + at) % SECTOR, len(frame))
-        if not any(frame[at:end]):
+    while pos < len(frame):
+        end = min(pos + SECTOR_SIZE - (offset + pos) % SECTOR_SIZE, len(frame))
+        if not any(frame[pos:end]):
             return True
-        at = end
+        pos = end
     return False

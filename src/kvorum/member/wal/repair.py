@@ -8,18 +8,18 @@ from pathlib import Path
 from kvorum.common.directories import sync_file
 from kvorum.common.log import get_logger
 from kvorum.member.wal import names
-from kvorum.member.wal.decoder import Decoder, open_source
-from kvorum.member.wal.errors import UnexpectedEOF
+from kvorum.member.wal.decoder import Decoder, open_segment_for_reading
+from kvorum.member.wal.errors import UnexpectedEOFError
 from kvorum.member.wal.files import open_locked
 
 lg = get_logger()
 
 
-def repair(directory: Path) -> bool:
+def repair_torn_tail(directory: Path) -> bool:
     """Truncate the last segment after its last intact record. Keep a copy as ``<name>.broken``.
 
-    Returns whether anything was removed. Raises `CorruptLog`, without changing anything, if an
-    interrupted write cannot explain the damage. Also raises `LogNotFound`, `SegmentLocked` and
+    Returns whether anything was removed. Raises `CorruptLogError`, without changing anything, if an
+    interrupted write cannot explain the damage. Also raises `LogNotFoundError`, `SegmentLockedError` and
     OSError.
     """
     path = directory / str(names.list_segments(directory)[-1])
@@ -34,12 +34,12 @@ def repair(directory: Path) -> bool:
 
 
 def _repair_segment(path: Path, fd: int) -> bool:
-    source = open_source(path, fd)
+    source = open_segment_for_reading(path, fd)
     decoder = Decoder([source])
     try:
         for _ in decoder:
             pass
-    except UnexpectedEOF as torn:
+    except UnexpectedEOFError as error:
         assert decoder.offset < source.size, (decoder.offset, source.size)
         import shutil  # rarely needed
 
@@ -48,7 +48,7 @@ def _repair_segment(path: Path, fd: int) -> bool:
         os.ftruncate(fd, decoder.offset)
         assert os.fstat(fd).st_size == decoder.offset, (os.fstat(fd).st_size, decoder.offset)
         sync_file(fd)
-        lg.info("repaired", path=str(path), offset=decoder.offset, error=torn.why)
+        lg.info("repaired", path=str(path), offset=decoder.offset, error=error.reason)
         return True
     finally:
         source.file.close()

@@ -9,92 +9,92 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from kvorum.member.raft.wire import varint
-from kvorum.member.wal.record import FRAME_HEAD, length_word, split_length_word
+from kvorum.member.raft.wire import encode_varint
+from kvorum.member.wal.record import FRAME_HEADER_SIZE, decode_length_word, encode_length_word
 
-FIVE_BYTES: Final = 1 << 28
+MIN_FIVE_BYTE_CRC: Final = 1 << 28
 """The smallest checksum whose varint takes five bytes."""
 
-ENDLESS: Final = 1 << 62
-"""The value of ``total`` for an invalid length word."""
+INVALID_LENGTH: Final = 1 << 62
+"""The value of ``padded_length`` for an invalid length word."""
 
-MAX_SHAPES: Final = 4096
+MAX_CACHED_LAYOUTS: Final = 4096
 """The maximum number of lengths in a cache, which is cleared when it is full."""
 _CRC_SIZE: Final = 5
 _CRC_END: Final = 3 + _CRC_SIZE
 """The end of a five-byte checksum in a record. It follows the type and the checksum's tag."""
 
 
-class WriteShape(NamedTuple):
+class WriteFrameLayout(NamedTuple):
     """The bytes around an entry of a certain length.
 
-    A frame consists of ``head``, checksum, ``middle``, encoded entry and ``padding``. Its total
+    A frame consists of ``header``, checksum, ``data_header``, encoded entry and ``padding``. Its total
     size is ``size`` bytes.
     """
 
-    head: bytes
-    middle: bytes
+    header: bytes
+    data_header: bytes
     padding: bytes
     size: int
 
 
-class ReadShape(NamedTuple):
+class ReadFrameLayout(NamedTuple):
     """What a length word says about the record after it.
 
-    The record has ``length`` bytes, or ``total`` including padding. If its checksum takes five
-    bytes, it is followed by ``middle``, which is the tag and length of the data, and the data
-    starts at ``start``. Some lengths are impossible for such a record. For these, ``middle`` never
+    The record has ``length`` bytes, or ``padded_length`` including padding. If its checksum takes five
+    bytes, it is followed by ``data_header``, which is the tag and length of the data, and the data
+    starts at ``data_start``. Some lengths are impossible for such a record. For these, ``data_header`` never
     matches.
     """
 
     length: int
-    total: int
-    start: int
-    middle: bytes
+    padded_length: int
+    data_start: int
+    data_header: bytes
 
 
-class WriteShapes(dict[int, WriteShape]):
-    """The `WriteShape` for each length of an encoded entry, in bytes."""
+class WriteFrameLayoutCache(dict[int, WriteFrameLayout]):
+    """The `WriteFrameLayout` for each length of an encoded entry, in bytes."""
 
-    def __missing__(self, length: int) -> WriteShape:
+    def __missing__(self, length: int) -> WriteFrameLayout:
         # 08 02 is the type, 10 is the tag of the checksum, and 1a is the tag of the data.
-        middle = b"\x1a" + varint(length)
-        record_length = _CRC_END + len(middle) + length
+        data_header = b"\x1a" + encode_varint(length)
+        record_length = _CRC_END + len(data_header) + length
         padding = bytes(-record_length % 8)
-        head = length_word(record_length) + b"\x08\x02\x10"
-        size = FRAME_HEAD + record_length + len(padding)
+        header = encode_length_word(record_length) + b"\x08\x02\x10"
+        size = FRAME_HEADER_SIZE + record_length + len(padding)
         # The encoder counts ``size`` bytes, but writes the parts. If these differed, all later
         # offsets would be wrong.
-        parts = len(head) + _CRC_SIZE + len(middle) + length + len(padding)
-        assert size == parts, (size, parts)
+        parts_size = len(header) + _CRC_SIZE + len(data_header) + length + len(padding)
+        assert size == parts_size, (size, parts_size)
         assert size % 8 == 0, (size, length)
-        shape = WriteShape(head, middle, padding, size)
-        if len(self) >= MAX_SHAPES:
+        layout = WriteFrameLayout(header, data_header, padding, size)
+        if len(self) >= MAX_CACHED_LAYOUTS:
             self.clear()
-        self[length] = shape
-        return shape
+        self[length] = layout
+        return layout
 
 
-class ReadShapes(dict[bytes, ReadShape]):
-    """The `ReadShape` for each length word."""
+class ReadFrameLayoutCache(dict[bytes, ReadFrameLayout]):
+    """The `ReadFrameLayout` for each length word."""
 
-    def __missing__(self, head: bytes) -> ReadShape:
-        length, padding = split_length_word(int.from_bytes(head, "little"))
+    def __missing__(self, header: bytes) -> ReadFrameLayout:
+        length, padding = decode_length_word(int.from_bytes(header, "little"))
         # Frames end at multiples of 8. A different length means that the word is damaged. ENDLESS
         # is longer than any file.
-        total = length + padding if padding == -length % 8 else ENDLESS
-        shape = ReadShape(length, total, *_data_start(length))
-        if len(self) >= MAX_SHAPES:
+        padded_length = length + padding if padding == -length % 8 else INVALID_LENGTH
+        layout = ReadFrameLayout(length, padded_length, *_locate_record_data(length))
+        if len(self) >= MAX_CACHED_LAYOUTS:
             self.clear()
-        self[head] = shape
-        return shape
+        self[header] = layout
+        return layout
 
 
-def _data_start(record_length: int) -> tuple[int, bytes]:
-    """Return ``start`` and ``middle`` of the `ReadShape` for a record of this length."""
+def _locate_record_data(record_length: int) -> tuple[int, bytes]:
+    """Return ``data_start`` and ``data_header`` of the `ReadFrameLayout` for a record of this length."""
     # The length of the data depends on how many bytes that length itself takes.
-    for digits in range(1, 9):
-        length = record_length - _CRC_END - 1 - digits
-        if length >= 0 and len(data_head := varint(length)) == digits:
-            return record_length - length, b"\x1a" + data_head
+    for varint_size in range(1, 9):
+        length = record_length - _CRC_END - 1 - varint_size
+        if length >= 0 and len(encoded_length := encode_varint(length)) == varint_size:
+            return record_length - length, b"\x1a" + encoded_length
     return _CRC_END, b"?"

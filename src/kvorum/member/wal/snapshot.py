@@ -10,7 +10,7 @@ from kvorum.common.pb import walpb
 from kvorum.common.types import Index, Term
 from kvorum.member.raft import codec
 from kvorum.member.raft.types import NO_INDEX, NO_TERM, ConfState, SnapshotMetadata
-from kvorum.member.raft.wire import varint
+from kvorum.member.raft.wire import encode_varint
 
 
 class SnapshotRecord(NamedTuple):
@@ -25,7 +25,7 @@ class SnapshotRecord(NamedTuple):
     conf_state: ConfState | None = None
 
     @classmethod
-    def of(cls, metadata: SnapshotMetadata) -> Self:
+    def from_metadata(cls, metadata: SnapshotMetadata) -> Self:
         """Return the record for a snapshot with this metadata."""
         return cls(metadata.index, metadata.term, metadata.conf_state)
 
@@ -46,10 +46,10 @@ class SnapshotRecord(NamedTuple):
 
         As in etcd since 3.5, only the record with index 0 may lack it.
         """
-        head = b"\x08%b\x10%b" % (varint(self.index), varint(self.term))
+        prefix = b"\x08%b\x10%b" % (encode_varint(self.index), encode_varint(self.term))
         if self.conf_state is not None:
             conf = codec.encode_conf_state(self.conf_state)
-            return head + b"\x1a" + varint(len(conf)) + conf
+            return prefix + b"\x1a" + encode_varint(len(conf)) + conf
         if self.index:
             raise ValueError(f"the snapshot at {self.term}/{self.index} has no conf state")
-        return head
+        return prefix

@@ -5,9 +5,9 @@ from __future__ import annotations
 from secrets import token_hex
 from typing import Any
 
-from kvorum.client import AsyncClient, Committed, Get, Key, Put
-from kvorum.client.arguments import LOWEST, label, whole
-from kvorum.recipes.aio.waiting import Waiting, checked
+from kvorum.client import AsyncClient, CommitResult, Get, Key, Put
+from kvorum.client.arguments import INT64_MIN, check_int, check_nonempty_str
+from kvorum.recipes.aio.waiting import RecipeCallContext, check_client_type
 
 
 class AsyncCounter:
@@ -26,10 +26,10 @@ class AsyncCounter:
     """
 
     def __init__(self, db: AsyncClient[Any], name: str) -> None:
-        self._db = checked(db)
-        self._what = f"the counter {label('name', name)!r}"
-        self._value = Key(f"{name}/value")
-        self._writer = f"{name}/writer"
+        self._db = check_client_type(db)
+        self._description = f"the counter {check_nonempty_str('name', name)!r}"
+        self._value_key = Key(f"{name}/value")
+        self._writer_key = f"{name}/writer"
         """Identifies the latest addition, so that a caller can find its own in the history."""
 
     async def add(self, amount: int = 1, *, timeout: float | None = None) -> int:  # noqa: ASYNC109
@@ -39,23 +39,29 @@ class AsyncCounter:
         other programs were always quicker, Unavailable if no server responded, or OutcomeUnknown
         if it could not find out whether the amount was added.
         """
-        amount = whole("amount", amount, LOWEST)
-        waiting = Waiting(self._db, self._what, timeout)
-        writer = self._writer
+        amount = check_int("amount", amount, INT64_MIN)
+        context = RecipeCallContext(self._db, self._description, timeout)
+        writer_key = self._writer_key
         while True:
-            seen = await waiting.commit(Get(self._value), Get(writer))
-            total = self._number(seen) + amount
-            steps = [Put(writer, token_hex(8).encode()), Put(self._value, b"%d" % total)]
-            unchanged = seen.found.get(self._value) or self._value.missing
-            if await waiting.once(steps, seen=seen, fence=writer, scope=writer, when=[unchanged]):
+            state = await context.commit(Get(self._value_key), Get(writer_key))
+            total = self._parse_value(state) + amount
+            puts = [Put(writer_key, token_hex(8).encode()), Put(self._value_key, b"%d" % total)]
+            unchanged = state.found.get(self._value_key) or self._value_key.missing
+            if await context.write_at_most_once(
+                puts, state=state, fence=writer_key, prefix=writer_key, when=[unchanged]
+            ):
                 return total
-            await waiting.back_off()
+            await context.back_off()
 
     async def get(self, *, timeout: float | None = None) -> int:  # noqa: ASYNC109
         """Return the current value. During an outage, this waits for up to `timeout` seconds, and
         then raises Unavailable."""
-        return self._number(await Waiting(self._db, self._what, timeout).commit(Get(self._value)))
+        return self._parse_value(
+            await RecipeCallContext(self._db, self._description, timeout).commit(
+                Get(self._value_key)
+            )
+        )
 
-    def _number(self, seen: Committed) -> int:
-        entry = seen.found.get(self._value)
+    def _parse_value(self, state: CommitResult) -> int:
+        entry = state.found.get(self._value_key)
         return 0 if entry is None else int(entry.value)

@@ -7,10 +7,10 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from functools import partial
 from typing import Any
 
-from kvorum.client import AsyncClient, Compacted, Get, Lease, Lost
-from kvorum.client.arguments import label, whole
-from kvorum.recipes.aio.waiting import Waiting, checked
-from kvorum.recipes.places import Place
+from kvorum.client import AsyncClient, Compacted, Get, Lease, LeaseLost
+from kvorum.client.arguments import check_int, check_nonempty_str
+from kvorum.recipes.aio.waiting import RecipeCallContext, check_client_type
+from kvorum.recipes.places import Claim
 
 
 class AsyncSemaphore:
@@ -25,16 +25,16 @@ class AsyncSemaphore:
     Programs get a place in the order in which they asked for it. If a holder dies, its place
     becomes free after ``ttl`` seconds.
 
-    All programs must use the same number of `places`. A holder that freezes for longer than ``ttl``
-    may continue without its place; `Place` explains how to prevent late writes. Every waiting
+    All programs must use the same number of `permits`. A holder that freezes for longer than ``ttl``
+    may continue without its place; `Claim` explains how to prevent late writes. Every waiting
     program is notified whenever another one joins or leaves the queue, so no more than a few
     hundred should wait. Do not create other keys that start with ``name + "/"``.
     """
 
-    def __init__(self, db: AsyncClient[Any], name: str, places: int) -> None:
-        self._db = checked(db)
-        self._name = label("name", name)
-        self._places = whole("places", places, 1)
+    def __init__(self, db: AsyncClient[Any], name: str, permits: int) -> None:
+        self._db = check_client_type(db)
+        self._name = check_nonempty_str("name", name)
+        self._permits = check_int("places", permits, 1)
 
     def take(
         self,
@@ -42,7 +42,7 @@ class AsyncSemaphore:
         ttl: int = 10,
         timeout: float | None = None,
         on_lost: Callable[[], object] | None = None,
-    ) -> AbstractAsyncContextManager[Place]:
+    ) -> AbstractAsyncContextManager[Claim]:
         """Wait for a free place, and hold it while the ``async with`` block runs.
 
         Raises Busy if there is none within `timeout` seconds. By default, this waits indefinitely;
@@ -52,9 +52,15 @@ class AsyncSemaphore:
         This keeps waiting through outages. After one that lasts longer than `ttl`, the program
         continues at the end of the queue.
         """
-        line = f"{self._name}/"
-        return _turn(
-            self._db, line, line, places=self._places, ttl=ttl, timeout=timeout, on_lost=on_lost
+        prefix = f"{self._name}/"
+        return _acquire_in_order(
+            self._db,
+            prefix,
+            prefix,
+            permits=self._permits,
+            ttl=ttl,
+            timeout=timeout,
+            on_lost=on_lost,
         )
 
 
@@ -72,15 +78,15 @@ class AsyncReadWriteLock:
     waiting forever. If a holder dies, its lock is released after ``ttl`` seconds. Go's ``RWMutex``
     for etcd uses the same keys, and respects these locks.
 
-    A holder that freezes for longer than ``ttl`` may continue without the lock; `Place` explains
+    A holder that freezes for longer than ``ttl`` may continue without the lock; `Claim` explains
     how to prevent late writes. A reader that also asks for the write lock waits for itself. Every
     waiting program is notified whenever another one joins or leaves the queue, so no more than a
     few hundred should wait. Do not create other keys that start with ``name + "/"``.
     """
 
     def __init__(self, db: AsyncClient[Any], name: str) -> None:
-        self._db = checked(db)
-        self._name = label("name", name)
+        self._db = check_client_type(db)
+        self._name = check_nonempty_str("name", name)
 
     def read(
         self,
@@ -88,11 +94,13 @@ class AsyncReadWriteLock:
         ttl: int = 10,
         timeout: float | None = None,
         on_lost: Callable[[], object] | None = None,
-    ) -> AbstractAsyncContextManager[Place]:
+    ) -> AbstractAsyncContextManager[Claim]:
         """Wait until no writer is ahead in the queue, and hold the lock for reading while the
         ``async with`` block runs. The arguments and errors are those of `AsyncSemaphore.take`."""
-        own, others = f"{self._name}/read/", f"{self._name}/write/"
-        return _turn(self._db, own, others, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        own_prefix, blocker_prefix = f"{self._name}/read/", f"{self._name}/write/"
+        return _acquire_in_order(
+            self._db, own_prefix, blocker_prefix, ttl=ttl, timeout=timeout, on_lost=on_lost
+        )
 
     def write(
         self,
@@ -100,50 +108,56 @@ class AsyncReadWriteLock:
         ttl: int = 10,
         timeout: float | None = None,
         on_lost: Callable[[], object] | None = None,
-    ) -> AbstractAsyncContextManager[Place]:
+    ) -> AbstractAsyncContextManager[Claim]:
         """Wait until nobody is ahead in the queue, and hold the lock for writing while the
         ``async with`` block runs. The arguments and errors are those of `AsyncSemaphore.take`."""
-        own, others = f"{self._name}/write/", f"{self._name}/"
-        return _turn(self._db, own, others, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        own_prefix, blocker_prefix = f"{self._name}/write/", f"{self._name}/"
+        return _acquire_in_order(
+            self._db, own_prefix, blocker_prefix, ttl=ttl, timeout=timeout, on_lost=on_lost
+        )
 
 
 @asynccontextmanager
-async def _turn(
+async def _acquire_in_order(
     db: AsyncClient[Any],
-    own: str,
-    others: str,
+    own_prefix: str,
+    blocker_prefix: str,
     *,
-    places: int = 1,
+    permits: int = 1,
     ttl: int,
     timeout: float | None,  # noqa: ASYNC109
     on_lost: Callable[[], object] | None,
-) -> AsyncIterator[Place]:
-    """Join the queue with a key under the prefix ``own``, and wait until fewer than ``places`` keys
-    under ``others`` are older than that key."""
-    waiting = Waiting(db, f"a place in {own!r}", timeout)
+) -> AsyncIterator[Claim]:
+    """Join the queue with a key under the prefix ``own_prefix``, and wait until fewer than ``permits`` keys
+    under ``blocker_prefix`` are older than that key."""
+    context = RecipeCallContext(db, f"a place in {own_prefix!r}", timeout)
 
-    async def line_up(lease: Lease) -> Place:
-        key = f"{own}{lease.id:x}"
-        await waiting.enroll(key, lease)
+    async def enqueue_and_wait(lease: Lease) -> Claim:
+        key = f"{own_prefix}{lease.id:x}"
+        await context.create_leased_key(key, lease)
         while True:
-            line = await waiting.commit(Get(key), Get(prefix=others))
-            entry = line.found.get(key)
+            queue = await context.commit(Get(key), Get(prefix=blocker_prefix))
+            entry = queue.found.get(key)
             if entry is None:
-                raise Lost(f"the place in the queue was lost: {key}")
-            first = entry.create_revision
-            older = {other.key for other in line.found.values() if other.create_revision < first}
-            if len(older) < places:
-                return Place(lease, entry)
+                raise LeaseLost(f"the place in the queue was lost: {key}")
+            own_revision = entry.create_revision
+            older = {
+                other.key for other in queue.found.values() if other.create_revision < own_revision
+            }
+            if len(older) < permits:
+                return Claim(lease, entry)
             with suppress(Compacted):  # some keys may have been deleted: check again
-                await waiting.persist(partial(shorter, older, line.revision))
+                await context.retry_while_unavailable(
+                    partial(wait_for_predecessors, older, queue.revision)
+                )
 
-    async def shorter(older: set[str], after: int) -> None:
-        async with waiting.db.watch(prefix=others, after=after) as changes:
-            while len(older) >= places:
-                change = await waiting.next(changes)
+    async def wait_for_predecessors(older: set[str], after: int) -> None:
+        async with context.db.watch(prefix=blocker_prefix, after=after) as changes:
+            while len(older) >= permits:
+                change = await context.wait_for_event(changes)
                 # New keys are behind this one in the queue, so only deletions matter.
                 if change.entry is None:
                     older.discard(change.key)
 
-    async with waiting.holding(line_up, ttl, on_lost) as place:
-        yield place
+    async with context.hold_lease(enqueue_and_wait, ttl, on_lost) as claim:
+        yield claim

@@ -10,23 +10,23 @@ from typing import Any, Final
 
 from kvorum.client import (
     AsyncClient,
-    Committed,
+    CommitResult,
     Compacted,
     Delete,
     Entry,
     Get,
     Key,
     Lease,
-    Lost,
+    LeaseLost,
     Put,
 )
-from kvorum.client.arguments import label, whole
-from kvorum.recipes.aio.waiting import Waiting, checked
+from kvorum.client.arguments import check_int, check_nonempty_str
+from kvorum.recipes.aio.waiting import RecipeCallContext, check_client_type
 from kvorum.recipes.places import Partition
 
-_MOST_PARTITIONS: Final = 1024
-"""Every call of `AsyncShare.rebalance` reads one key for each partition."""
-_BATCH: Final = 64
+_MAX_PARTITIONS: Final = 1024
+"""Every call of `AsyncPartitionAssignment.rebalance` reads one key for each partition."""
+_MAX_BATCH_OPS: Final = 64
 """Partitions per transaction. By default, etcd allows 128 operations."""
 
 
@@ -40,7 +40,7 @@ class AsyncPartitions:
                 for partition in await share.rebalance():
                     process(partition.number)
 
-    A running worker gives up partitions only in `AsyncShare.rebalance`, so a handover never
+    A running worker gives up partitions only in `AsyncPartitionAssignment.rebalance`, so a handover never
     interrupts its work. Partitions move only when that makes the shares more even. If a worker
     dies, its partitions become free after ``ttl`` seconds.
 
@@ -50,9 +50,9 @@ class AsyncPartitions:
     """
 
     def __init__(self, db: AsyncClient[Any], name: str, count: int) -> None:
-        self._db = checked(db)
-        self._name = label("name", name)
-        self._count = whole("count", count, 1, _MOST_PARTITIONS)
+        self._db = check_client_type(db)
+        self._name = check_nonempty_str("name", name)
+        self._count = check_int("count", count, 1, _MAX_PARTITIONS)
 
     @asynccontextmanager
     async def join(
@@ -61,7 +61,7 @@ class AsyncPartitions:
         ttl: int = 10,
         timeout: float | None = None,  # noqa: ASYNC109
         on_lost: Callable[[], object] | None = None,
-    ) -> AsyncIterator[AsyncShare]:
+    ) -> AsyncIterator[AsyncPartitionAssignment]:
         """Be one of the workers while the ``async with`` block runs. Its end releases all of this
         worker's partitions.
 
@@ -71,12 +71,12 @@ class AsyncPartitions:
 
         Raises ValueError if a running worker uses a different `count`.
         """
-        waiting = Waiting(self._db, f"a share of {self._name!r}", timeout)
+        context = RecipeCallContext(self._db, f"a share of {self._name!r}", timeout)
 
-        async def enroll(lease: Lease) -> AsyncShare:
+        async def register_worker(lease: Lease) -> AsyncPartitionAssignment:
             prefix = f"{self._name}/workers/"
-            await waiting.enroll(f"{prefix}{lease.id:x}", lease, str(self._count))
-            workers = (await waiting.commit(Get(prefix=prefix))).found.values()
+            await context.create_leased_key(f"{prefix}{lease.id:x}", lease, str(self._count))
+            workers = (await context.commit(Get(prefix=prefix))).found.values()
             for worker in sorted(workers, key=lambda entry: entry.create_revision):
                 if worker.lease == lease.id:
                     break  # later workers check for themselves
@@ -85,13 +85,13 @@ class AsyncPartitions:
                         f"a running worker of {self._name!r} uses count={worker.text}, not"
                         f" {self._count}: stop all workers before you change the count"
                     )
-            return AsyncShare(self._db, self._name, self._count, lease)
+            return AsyncPartitionAssignment(self._db, self._name, self._count, lease)
 
-        async with waiting.holding(enroll, ttl, on_lost) as share:
-            yield share
+        async with context.hold_lease(register_worker, ttl, on_lost) as assignment:
+            yield assignment
 
 
-class AsyncShare:
+class AsyncPartitionAssignment:
     """One worker's share of the partitions. Only one thread or task at a time may use it."""
 
     def __init__(self, db: AsyncClient[Any], name: str, count: int, lease: Lease) -> None:
@@ -101,7 +101,7 @@ class AsyncShare:
         self._lease = lease
         self._tokens: dict[int, int] = {}
         """The token of each partition that the program may work on."""
-        self._leaving: list[Entry] = []
+        self._releasing: list[Entry] = []
         """Partitions whose release may have been sent. Until a server has confirmed it, the request
         can still take effect, so they cannot be kept even if the share has grown again."""
 
@@ -114,63 +114,72 @@ class AsyncShare:
         by default, it waits indefinitely. Raises Lost if the worker's lease was lost. After an
         error, continue only with partitions that are still ``held``.
         """
-        waiting = Waiting(self._db, f"a partition of {self._name!r}", timeout, self._lease)
+        context = RecipeCallContext(
+            self._db, f"a partition of {self._name!r}", timeout, self._lease
+        )
         while True:
-            await self._release(waiting)
-            seen = await waiting.commit(Get(prefix=f"{self._name}/"))
-            owners = {n: seen.found.get(self._key(n)) for n in range(self._count)}
-            own = {
+            await self._release_excess(context)
+            state = await context.commit(Get(prefix=f"{self._name}/"))
+            owners = {n: state.found.get(self._make_owner_key(n)) for n in range(self._count)}
+            owned = {
                 n: entry for n, entry in owners.items() if entry and entry.lease == self._lease.id
             }
             free = [number for number, entry in owners.items() if entry is None]
-            share = self._share(seen)
-            kept = dict(list(own.items())[:share])
-            self._keep(kept)
-            if len(own) > share:
-                self._leaving = list(own.values())[share:]
-            elif len(own) < share and free:
-                await self._claim(free, share - len(own), waiting)
-            elif own:
-                return [Partition(self._lease, own[n], n, self._tokens) for n in own]
+            share = self._compute_share(state)
+            retained = dict(list(owned.items())[:share])
+            self._update_tokens(retained)
+            if len(owned) > share:
+                self._releasing = list(owned.values())[share:]
+            elif len(owned) < share and free:
+                await self._claim_partitions(free, share - len(owned), context)
+            elif owned:
+                return [Partition(self._lease, owned[n], n, self._tokens) for n in owned]
             else:
                 with suppress(Compacted):
-                    await waiting.persist(partial(self._change, seen.revision, waiting))
+                    await context.retry_while_unavailable(
+                        partial(self._wait_for_change, state.revision, context)
+                    )
 
-    def _key(self, number: int) -> Key:
+    def _make_owner_key(self, number: int) -> Key:
         return Key(f"{self._name}/owners/{number}")
 
-    def _share(self, seen: Committed) -> int:
+    def _compute_share(self, state: CommitResult) -> int:
         """Return how many partitions this worker should have. The oldest workers get the
         remainder. Raises Lost if it is no longer one of the workers."""
-        workers = [e for key, e in seen.found.items() if key.startswith(f"{self._name}/workers/")]
+        workers = [e for key, e in state.found.items() if key.startswith(f"{self._name}/workers/")]
         # A worker with a different count is about to be rejected.
         workers = [entry for entry in workers if entry.text == str(self._count)]
         leases = [entry.lease for entry in sorted(workers, key=lambda e: e.create_revision)]
         if not self._lease.held or self._lease.id not in leases:
-            self._keep({})
-            raise Lost(f"this worker has lost its partitions of {self._name!r}")
-        each, remainder = divmod(self._count, len(leases))
-        return each + (leases.index(self._lease.id) < remainder)
+            self._update_tokens({})
+            raise LeaseLost(f"this worker has lost its partitions of {self._name!r}")
+        per_worker, remainder = divmod(self._count, len(leases))
+        return per_worker + (leases.index(self._lease.id) < remainder)
 
-    def _keep(self, kept: dict[int, Entry]) -> None:
+    def _update_tokens(self, retained: dict[int, Entry]) -> None:
         """Update the tokens in place, because the program's `Partition` objects refer to them."""
-        for number in self._tokens.keys() - kept.keys():
+        for number in self._tokens.keys() - retained.keys():
             del self._tokens[number]
-        self._tokens.update({number: entry.mod_revision for number, entry in kept.items()})
+        self._tokens.update({number: entry.mod_revision for number, entry in retained.items()})
 
-    async def _release(self, waiting: Waiting) -> None:
-        while batch := self._leaving[:_BATCH]:
-            await waiting.commit(*(Delete(entry.key) for entry in batch), when=batch)
-            del self._leaving[:_BATCH]
+    async def _release_excess(self, context: RecipeCallContext) -> None:
+        while batch := self._releasing[:_MAX_BATCH_OPS]:
+            await context.commit(*(Delete(entry.key) for entry in batch), when=batch)
+            del self._releasing[:_MAX_BATCH_OPS]
 
-    async def _claim(self, free: list[int], wanted: int, waiting: Waiting) -> None:
+    async def _claim_partitions(
+        self, free: list[int], count: int, context: RecipeCallContext
+    ) -> None:
         # At random, so that workers that claim at the same time rarely choose the same ones.
-        keys = [self._key(n) for n in random.sample(free, min(wanted, len(free), _BATCH))]
+        keys = [
+            self._make_owner_key(n)
+            for n in random.sample(free, min(count, len(free), _MAX_BATCH_OPS))
+        ]
         puts = [Put(key, "", lease=self._lease) for key in keys]
-        if not await waiting.commit(*puts, when=[key.missing for key in keys]):
-            await waiting.back_off()
+        if not await context.commit(*puts, when=[key.missing for key in keys]):
+            await context.back_off()
 
-    async def _change(self, after: int, waiting: Waiting) -> None:
+    async def _wait_for_change(self, after: int, context: RecipeCallContext) -> None:
         """Wait until a worker has come or gone, or a partition has changed hands."""
-        async with waiting.db.watch(prefix=f"{self._name}/", after=after) as changes:
-            await waiting.next(changes)
+        async with context.db.watch(prefix=f"{self._name}/", after=after) as changes:
+            await context.wait_for_event(changes)

@@ -8,18 +8,29 @@ from functools import partial
 from secrets import token_hex
 from typing import Final, Generic
 
-from kvorum.client import AsyncClient, Compacted, Delete, Entry, Get, Key, Lease, Lost, Put, Refused
-from kvorum.client.arguments import label
+from kvorum.client import (
+    AsyncClient,
+    Compacted,
+    Delete,
+    Entry,
+    Get,
+    InvalidRequest,
+    Key,
+    Lease,
+    LeaseLost,
+    Put,
+)
+from kvorum.client.arguments import check_nonempty_str
 from kvorum.client.data import V
-from kvorum.client.plans.keys import TOO_MANY
-from kvorum.recipes.aio.waiting import Waiting, checked
+from kvorum.client.plans.keys import TOO_MANY_OPS_MESSAGE
+from kvorum.recipes.aio.waiting import RecipeCallContext, check_client_type
 from kvorum.recipes.places import Job
 
-_SPARE: Final = 8
+_CANDIDATE_JOBS: Final = 8
 """How many free jobs a worker reads, because other workers may take the first ones."""
-_BATCH: Final = 128
+_MAX_BATCH_OPS: Final = 128
 """Jobs per transaction, which is etcd's default for --max-txn-ops."""
-_BATCH_BYTES: Final = 1 << 20
+_MAX_BATCH_BYTES: Final = 1 << 20
 """etcd accepts requests of up to 1.5 MiB."""
 
 
@@ -50,9 +61,9 @@ class AsyncQueue(Generic[V]):
     """
 
     def __init__(self, db: AsyncClient[V], name: str) -> None:
-        self._db = checked(db)
-        self._name = label("name", name)
-        self._what = f"the queue {name!r}"
+        self._db = check_client_type(db)
+        self._name = check_nonempty_str("name", name)
+        self._description = f"the queue {name!r}"
 
     async def put(self, value: V | str, *, timeout: float | None = None) -> None:  # noqa: ASYNC109
         """Add a job exactly once, even if a server fails in the meantime.
@@ -72,38 +83,40 @@ class AsyncQueue(Generic[V]):
         fails, some of them may have been added."""
         if isinstance(values, str):
             raise TypeError("values must be a list of jobs, not a single string")
-        waiting = Waiting(self._db, self._what, timeout)
+        context = RecipeCallContext(self._db, self._description, timeout)
         added = 0
-        for batch in _batches(map(waiting.raw, values)):
-            await self._add(batch, waiting)
+        for batch in _split_into_batches(map(context.encode_value, values)):
+            await self._add_batch(batch, context)
             added += len(batch)
         return added
 
-    async def _add(self, batch: list[bytes], waiting: Waiting) -> None:
+    async def _add_batch(self, batch: list[bytes], context: RecipeCallContext) -> None:
         fence = f"{self._name}/fence"
         while True:
-            seen = await waiting.commit(Get(fence))
+            state = await context.commit(Get(fence))
             # The keys start with the store's current revision, so they sort in the order in which
             # the jobs were added, without synchronized clocks.
-            start = f"{self._name}/jobs/{seen.revision:016x}-{token_hex(8)}"
-            steps = [Put(f"{start}-{number:08x}", value) for number, value in enumerate(batch)]
+            prefix = f"{self._name}/jobs/{state.revision:016x}-{token_hex(8)}"
+            puts = [Put(f"{prefix}-{number:08x}", value) for number, value in enumerate(batch)]
             try:
-                if await waiting.once(
-                    steps, seen=seen, fence=fence, scope=f"{self._name}/", when=[]
+                if await context.write_at_most_once(
+                    puts, state=state, fence=fence, prefix=f"{self._name}/", when=[]
                 ):
                     return
-            except Refused as error:
-                if TOO_MANY not in error.message or len(batch) == 1:
+            except InvalidRequest as error:
+                if TOO_MANY_OPS_MESSAGE not in error.message or len(batch) == 1:
                     raise
                 half = len(batch) // 2  # this server allows fewer
-                await self._add(batch[:half], waiting)
+                await self._add_batch(batch[:half], context)
                 batch = batch[half:]
 
     async def count(self, *, timeout: float | None = None) -> int:  # noqa: ASYNC109
         """Return the number of unfinished jobs, including those that workers are doing. During an
         outage, this waits for up to `timeout` seconds, and then raises Unavailable."""
-        waiting = Waiting(self._db, self._what, timeout)
-        return await waiting.persist(lambda: waiting.db.count(prefix=f"{self._name}/jobs/"))
+        context = RecipeCallContext(self._db, self._description, timeout)
+        return await context.retry_while_unavailable(
+            lambda: context.db.count(prefix=f"{self._name}/jobs/")
+        )
 
     @asynccontextmanager
     async def take(
@@ -120,96 +133,105 @@ class AsyncQueue(Generic[V]):
         another worker may have taken over the job, because no server could be reached for `ttl`
         seconds.
         """
-        waiting = Waiting(self._db, f"a job in {self._name!r}", timeout)
+        context = RecipeCallContext(self._db, f"a job in {self._name!r}", timeout)
         while True:
-            free = await waiting.persist(partial(self._free, waiting))
+            free = await context.retry_while_unavailable(partial(self._find_free_jobs, context))
             job = None
             try:
                 # Not earlier, so that a waiting worker has no lease to renew.
-                async with waiting.holding(partial(self._claim, free, waiting), ttl) as job:
+                async with context.hold_lease(partial(self._claim_job, free, context), ttl) as job:
                     if job is not None:
                         yield job
-                        await self._finish(job)
+                        await self._finish_job(job)
                         return
-            except Lost:
+            except LeaseLost:
                 if job is not None:
                     raise
-            waiting.lease = None
+            context.lease = None
 
-    async def _free(self, waiting: Waiting) -> list[Entry]:
+    async def _find_free_jobs(self, context: RecipeCallContext) -> list[Entry]:
         """Return the first free jobs in order. There is at least one."""
         while True:
             # Read these before the jobs. A wait continues from this revision, so it misses no job
             # that is added after they were read.
-            taken = await waiting.commit(Get(prefix=f"{self._name}/taken/"))
-            names = set(map(_id, taken.found))
+            taken = await context.commit(Get(prefix=f"{self._name}/taken/"))
+            taken_ids = set(map(_parse_job_id, taken.found))
             # Even if all taken jobs come first, this includes some free ones.
-            first = waiting.db.range(prefix=f"{self._name}/jobs/", limit=len(names) + _SPARE)
+            candidates = context.db.range(
+                prefix=f"{self._name}/jobs/", limit=len(taken_ids) + _CANDIDATE_JOBS
+            )
             with suppress(Compacted):
-                if free := [job async for job in first if _id(job.key) not in names]:
+                if free := [
+                    job async for job in candidates if _parse_job_id(job.key) not in taken_ids
+                ]:
                     return free
-                await self._change(taken.revision, waiting)
+                await self._wait_for_job(taken.revision, context)
 
-    async def _change(self, after: int, waiting: Waiting) -> None:
+    async def _wait_for_job(self, after: int, context: RecipeCallContext) -> None:
         """Wait until a job is added or becomes free again."""
-        done = ""
-        async with waiting.db.watch(prefix=f"{self._name}/", after=after) as changes:
+        finished_id = ""
+        async with context.db.watch(prefix=f"{self._name}/", after=after) as changes:
             while True:
-                change = await waiting.next(changes)
+                change = await context.wait_for_event(changes)
                 is_job = change.key.startswith(f"{self._name}/jobs/")
                 # A worker that has finished a job deletes it and then its mark, in one transaction.
                 # If only the mark is deleted, the job is free again.
                 if change.entry is None:
                     if is_job:
-                        done = _id(change.key)
-                    elif change.key.startswith(f"{self._name}/taken/") and _id(change.key) != done:
+                        finished_id = _parse_job_id(change.key)
+                    elif (
+                        change.key.startswith(f"{self._name}/taken/")
+                        and _parse_job_id(change.key) != finished_id
+                    ):
                         return
                 # Later versions are written by workers that take the job.
                 elif is_job and change.entry.version == 1:
                     return
 
-    async def _claim(self, free: list[Entry], waiting: Waiting, lease: Lease) -> Job[V] | None:
+    async def _claim_job(
+        self, free: list[Entry], context: RecipeCallContext, lease: Lease
+    ) -> Job[V] | None:
         """Take the first job that is still free. The job is written again, which counts the
         attempts. It also shows a worker that continues too late that the job is no longer its
         own."""
         for job in free:
-            mark = Key(f"{self._name}/taken/{_id(job.key)}")
-            look = Get(mark), Get(job.key)
-            claim = await waiting.commit(
-                Put(mark, "", lease=lease),
+            marker = Key(f"{self._name}/taken/{_parse_job_id(job.key)}")
+            reads = Get(marker), Get(job.key)
+            claim = await context.commit(
+                Put(marker, "", lease=lease),
                 Put(job.key, job.value),
-                *look,
-                when=[mark.missing, job],
-                otherwise=look,
+                *reads,
+                when=[marker.missing, job],
+                otherwise=reads,
             )
             # The lease also identifies an earlier attempt whose response was lost.
-            found = claim.found
-            if mark in found and found[mark].lease == lease.id and job.key in found:
-                return Job(lease, waiting.typed(found[job.key]))
+            entries = claim.found
+            if marker in entries and entries[marker].lease == lease.id and job.key in entries:
+                return Job(lease, context.to_typed_entry(entries[job.key]))
         return None
 
-    async def _finish(self, job: Job[V]) -> None:
+    async def _finish_job(self, job: Job[V]) -> None:
         """Delete the job. If the response is lost, a receipt shows the next attempt that this
         worker has deleted it, and not another one. The receipt is deleted with the lease."""
         key = job.entry.key
         receipt = f"{self._name}/done/{job.lease.id:x}"
-        finished = await Waiting(self._db, f"the job {key!r}", None, job.lease).commit(
+        finished = await RecipeCallContext(self._db, f"the job {key!r}", None, job.lease).commit(
             Delete(key),
-            Delete(f"{self._name}/taken/{_id(key)}"),
+            Delete(f"{self._name}/taken/{_parse_job_id(key)}"),
             Put(receipt, "", lease=job.lease.id),
             when=job.entry,
             otherwise=Get(receipt),
         )
         if not (finished or finished.found):
-            raise Lost(f"another worker has taken over the job: {key}")
+            raise LeaseLost(f"another worker has taken over the job: {key}")
 
 
-def _batches(values: Iterable[bytes]) -> Iterator[list[bytes]]:
+def _split_into_batches(values: Iterable[bytes]) -> Iterator[list[bytes]]:
     """Split the values into lists that fit into one transaction each."""
     batch: list[bytes] = []
     size = 0
     for value in values:
-        if batch and (len(batch) == _BATCH or size + len(value) > _BATCH_BYTES):
+        if batch and (len(batch) == _MAX_BATCH_OPS or size + len(value) > _MAX_BATCH_BYTES):
             yield batch
             batch, size = [], 0
         batch.append(value)
@@ -218,5 +240,5 @@ def _batches(values: Iterable[bytes]) -> Iterator[list[bytes]]:
         yield batch
 
 
-def _id(key: str) -> str:
+def _parse_job_id(key: str) -> str:
     return key.rpartition("/")[2]

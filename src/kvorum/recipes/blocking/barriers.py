@@ -8,26 +8,26 @@ from functools import partial
 from typing import Any, Final
 
 from kvorum.client import (
-    Busy,
     Client,
-    Committed,
+    CommitResult,
     Compacted,
     Delete,
     Entry,
     Get,
     Key,
     Lease,
-    Lost,
+    LeaseLost,
     Put,
+    WaitTimeout,
 )
-from kvorum.client.arguments import label, whole
-from kvorum.recipes.blocking.waiting import Waiting, checked
+from kvorum.client.arguments import check_int, check_nonempty_str
+from kvorum.recipes.blocking.waiting import RecipeCallContext, check_client_type
 
-_MOST_PARTIES: Final = 128
+_MAX_PARTIES: Final = 128
 """A single transaction releases all parties. This is etcd's default for --max-txn-ops."""
-_WAITS: Final = b""
+_WAITING_VALUE: Final = b""
 """The value of a party's key while it is waiting. When it is released, the value is its number."""
-_LEFT: Final = b"left"
+_ABANDONED_VALUE: Final = b"left"
 """The value of a key that a party has given up, because its lease was lost."""
 
 
@@ -51,10 +51,10 @@ class Barrier:
     """
 
     def __init__(self, db: Client[Any], name: str, parties: int) -> None:
-        if not 1 <= whole("parties", parties) <= _MOST_PARTIES:
-            raise ValueError(f"parties must be 1 to {_MOST_PARTIES}, not {parties}")
-        self._db = checked(db)
-        self._name = label("name", name)
+        if not 1 <= check_int("parties", parties) <= _MAX_PARTIES:
+            raise ValueError(f"parties must be 1 to {_MAX_PARTIES}, not {parties}")
+        self._db = check_client_type(db)
+        self._name = check_nonempty_str("name", name)
         self._parties = parties
 
     def wait(self, *, ttl: int = 10, timeout: float | None = None) -> int:
@@ -68,72 +68,78 @@ class Barrier:
         whether it was released in the meantime, and otherwise arrives again. It may have counted
         if it raises Lost, because that history was compacted, or Unavailable.
         """
-        waiting = Waiting(self._db, f"barrier {self._name!r}", timeout)
+        context = RecipeCallContext(self._db, f"barrier {self._name!r}", timeout)
         arrivals: list[tuple[str, int]] = []
 
-        def arrive(lease: Lease) -> int:
-            number = self._missed(*arrivals[-1], waiting, ttl) if arrivals else None
+        def join_and_wait(lease: Lease) -> int:
+            number = self._find_missed_release(*arrivals[-1], context, ttl) if arrivals else None
             if number is not None:
                 return number
-            own = f"{self._name}/{lease.id:x}"
-            arrivals[:] = [(own, waiting.persist(waiting.db.revision))]
-            waiting.enroll(own, lease)
-            return self._released(own, waiting)
+            key = f"{self._name}/{lease.id:x}"
+            arrivals[:] = [(key, context.retry_while_unavailable(context.db.revision))]
+            context.create_leased_key(key, lease)
+            return self._wait_for_release(key, context)
 
         try:
             # If the lease is lost after the release, the party has still passed the barrier.
-            with suppress(Lost), waiting.holding(arrive, ttl) as number:
+            with suppress(LeaseLost), context.hold_lease(join_and_wait, ttl) as number:
                 pass
         except Compacted:
-            raise Lost(f"the place at barrier {self._name!r} was lost in an outage") from None
+            raise LeaseLost(f"the place at barrier {self._name!r} was lost in an outage") from None
         return number
 
-    def _missed(self, own: str, after: int, waiting: Waiting, ttl: int) -> int | None:
+    def _find_missed_release(
+        self, key: str, after: int, context: RecipeCallContext, ttl: int
+    ) -> int | None:
         """Give up a key whose lease was lost. Return its number if it was released before that."""
-        values = waiting.history(own, Put(own, _LEFT, ttl=ttl), own, after)
+        values = context.fence_and_read_history(
+            key, Put(key, _ABANDONED_VALUE, ttl=ttl), key, after
+        )
         return next((int(value) for value in values if value.isdigit()), None)
 
-    def _released(self, own: str, waiting: Waiting) -> int:
+    def _wait_for_release(self, key: str, context: RecipeCallContext) -> int:
         """Wait until this party is released, and return its number."""
         while True:
-            seen = self._let_go(waiting)
+            state = self._release_if_full(context)
             try:
-                return waiting.persist(partial(self._called, seen, own, waiting))
+                return context.retry_while_unavailable(
+                    partial(self._wait_for_number, state, key, context)
+                )
             except Compacted:
                 continue
-            except Busy:
-                left = waiting.commit(
-                    Delete(own), when=Key(own).value == _WAITS, otherwise=Get(own)
+            except WaitTimeout:
+                withdrawal = context.commit(
+                    Delete(key), when=Key(key).value == _WAITING_VALUE, otherwise=Get(key)
                 )
-                if left:
+                if withdrawal:
                     raise
-                return _number(left.found.get(own), own)  # just in time
+                return _parse_party_number(withdrawal.found.get(key), key)  # just in time
 
-    def _let_go(self, waiting: Waiting) -> Committed:
+    def _release_if_full(self, context: RecipeCallContext) -> CommitResult:
         """If enough parties are waiting, release those that came first. The last one to arrive
         always notices that there are enough. Return the state of the keys after that."""
         while True:
-            seen = waiting.commit(Get(prefix=f"{self._name}/"))
-            ready = [entry for entry in seen.found.values() if entry.value == _WAITS]
+            state = context.commit(Get(prefix=f"{self._name}/"))
+            ready = [entry for entry in state.found.values() if entry.value == _WAITING_VALUE]
             if len(ready) < self._parties:
-                return seen
-            first = sorted(ready, key=lambda entry: entry.create_revision)[: self._parties]
+                return state
+            oldest = sorted(ready, key=lambda entry: entry.create_revision)[: self._parties]
             # Each key keeps its lease. Otherwise, it would remain when its owner dies.
-            numbered = [Put(e.key, str(number), lease=e.lease) for number, e in enumerate(first)]
+            puts = [Put(e.key, str(number), lease=e.lease) for number, e in enumerate(oldest)]
             # Several parties may notice at the same time that enough are waiting. Only the first
             # can number the keys, because they have then changed for the others.
-            waiting.commit(*numbered, when=first)
+            context.commit(*puts, when=oldest)
 
-    def _called(self, seen: Committed, own: str, waiting: Waiting) -> int:
+    def _wait_for_number(self, state: CommitResult, key: str, context: RecipeCallContext) -> int:
         """Wait until this party's key has a number."""
-        entry = seen.found.get(own)
-        with waiting.db.watch(own, after=seen.revision) as changes:
-            while entry is not None and entry.value == _WAITS:
-                entry = (waiting.next(changes)).entry
-        return _number(entry, own)
+        entry = state.found.get(key)
+        with context.db.watch(key, after=state.revision) as changes:
+            while entry is not None and entry.value == _WAITING_VALUE:
+                entry = (context.wait_for_event(changes)).entry
+        return _parse_party_number(entry, key)
 
 
-def _number(entry: Entry | None, what: str) -> int:
+def _parse_party_number(entry: Entry | None, key: str) -> int:
     if entry is None:
-        raise Lost(f"the place at the barrier was lost: {what}")
+        raise LeaseLost(f"the place at the barrier was lost: {key}")
     return int(entry.value)

@@ -7,9 +7,9 @@ from math import ceil
 from time import time
 from typing import Any
 
-from kvorum.client import Client, Get, Key, Lost, OutcomeUnknown, Put, Unavailable
-from kvorum.client.arguments import label, seconds, whole
-from kvorum.recipes.blocking.waiting import Waiting, checked
+from kvorum.client import Client, Get, Key, LeaseLost, OutcomeUnknown, Put, Unavailable
+from kvorum.client.arguments import check_int, check_nonempty_str, check_seconds
+from kvorum.recipes.blocking.waiting import RecipeCallContext, check_client_type
 
 
 class RateLimiter:
@@ -33,10 +33,10 @@ class RateLimiter:
     """
 
     def __init__(self, db: Client[Any], name: str, limit: int, *, per: float) -> None:
-        self._db = checked(db)
-        self._name = label("name", name)
-        self._limit = whole("limit", limit, 1)
-        self._per = seconds("per", per, some=True)
+        self._db = check_client_type(db)
+        self._name = check_nonempty_str("name", name)
+        self._limit = check_int("limit", limit, 1)
+        self._period = check_seconds("per", per, positive=True)
 
     def wait(self, *, timeout: float | None = None) -> None:
         """Wait until the limit allows one more call, even through outages, and count that call.
@@ -44,33 +44,33 @@ class RateLimiter:
         Raises Busy, which is a TimeoutError, if that does not happen within `timeout` seconds. By
         default, this waits indefinitely; 0 checks once.
         """
-        waiting = Waiting(self._db, f"the rate limit {self._name!r}", timeout)
+        context = RecipeCallContext(self._db, f"the rate limit {self._name!r}", timeout)
         # Calls are numbered, and each has a key with its time. This has the next number.
-        pointer = Key(f"{self._name}/next")
-        ttl = ceil(self._per)
+        counter_key = Key(f"{self._name}/next")
+        ttl = ceil(self._period)
         while True:
-            seen = (waiting.commit(Get(pointer))).found.get(pointer)
-            number = int(seen.value) if seen else 0
-            slot = f"{self._name}/calls/{number - self._limit}"
-            unchanged = seen or pointer.missing
+            counter = (context.commit(Get(counter_key))).found.get(counter_key)
+            number = int(counter.value) if counter else 0
+            slot_key = f"{self._name}/calls/{number - self._limit}"
+            unchanged = counter or counter_key.missing
             # This call is allowed if the one ``limit`` calls ago is old enough, or does not exist.
-            read = waiting.commit(Get(slot), when=unchanged)
-            oldest = read.found.get(slot)
+            result = context.commit(Get(slot_key), when=unchanged)
+            oldest = result.found.get(slot_key)
             now = time()
-            if oldest and (early := float(oldest.value) + self._per - now) > 0:
+            if oldest and (delay := float(oldest.value) + self._period - now) > 0:
                 # If the writer's clock is far ahead, the slot expires before that time.
-                waiting.pause(min(early, self._per))
+                context.sleep_within_deadline(min(delay, self._period))
                 continue
             try:
-                if read and waiting.db.commit(
+                if result and context.db.commit(
                     Put(f"{self._name}/calls/{number}", repr(now), ttl=ttl),
-                    Put(pointer, str(number + 1), ttl=ttl),
+                    Put(counter_key, str(number + 1), ttl=ttl),
                     when=unchanged,
                 ):
                     return
-            except Lost:
+            except LeaseLost:
                 continue  # the request took so long that the slot's lease has expired
             except (Unavailable, OutcomeUnknown) as error:
-                waiting.sit_out(error)
+                context.wait_before_retry(error)
             else:
-                waiting.back_off()
+                context.back_off()

@@ -8,10 +8,10 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import Any
 
-from kvorum.client import Client, Compacted, Get, Lease, Lost
-from kvorum.client.arguments import label, whole
-from kvorum.recipes.blocking.waiting import Waiting, checked
-from kvorum.recipes.places import Place
+from kvorum.client import Client, Compacted, Get, Lease, LeaseLost
+from kvorum.client.arguments import check_int, check_nonempty_str
+from kvorum.recipes.blocking.waiting import RecipeCallContext, check_client_type
+from kvorum.recipes.places import Claim
 
 
 class Semaphore:
@@ -26,16 +26,16 @@ class Semaphore:
     Programs get a place in the order in which they asked for it. If a holder dies, its place
     becomes free after ``ttl`` seconds.
 
-    All programs must use the same number of `places`. A holder that freezes for longer than ``ttl``
-    may continue without its place; `Place` explains how to prevent late writes. Every waiting
+    All programs must use the same number of `permits`. A holder that freezes for longer than ``ttl``
+    may continue without its place; `Claim` explains how to prevent late writes. Every waiting
     program is notified whenever another one joins or leaves the queue, so no more than a few
     hundred should wait. Do not create other keys that start with ``name + "/"``.
     """
 
-    def __init__(self, db: Client[Any], name: str, places: int) -> None:
-        self._db = checked(db)
-        self._name = label("name", name)
-        self._places = whole("places", places, 1)
+    def __init__(self, db: Client[Any], name: str, permits: int) -> None:
+        self._db = check_client_type(db)
+        self._name = check_nonempty_str("name", name)
+        self._permits = check_int("places", permits, 1)
 
     def take(
         self,
@@ -43,7 +43,7 @@ class Semaphore:
         ttl: int = 10,
         timeout: float | None = None,
         on_lost: Callable[[], object] | None = None,
-    ) -> AbstractContextManager[Place]:
+    ) -> AbstractContextManager[Claim]:
         """Wait for a free place, and hold it while the ``with`` block runs.
 
         Raises Busy if there is none within `timeout` seconds. By default, this waits indefinitely;
@@ -53,9 +53,15 @@ class Semaphore:
         This keeps waiting through outages. After one that lasts longer than `ttl`, the program
         continues at the end of the queue.
         """
-        line = f"{self._name}/"
-        return _turn(
-            self._db, line, line, places=self._places, ttl=ttl, timeout=timeout, on_lost=on_lost
+        prefix = f"{self._name}/"
+        return _acquire_in_order(
+            self._db,
+            prefix,
+            prefix,
+            permits=self._permits,
+            ttl=ttl,
+            timeout=timeout,
+            on_lost=on_lost,
         )
 
 
@@ -73,15 +79,15 @@ class ReadWriteLock:
     waiting forever. If a holder dies, its lock is released after ``ttl`` seconds. Go's ``RWMutex``
     for etcd uses the same keys, and respects these locks.
 
-    A holder that freezes for longer than ``ttl`` may continue without the lock; `Place` explains
+    A holder that freezes for longer than ``ttl`` may continue without the lock; `Claim` explains
     how to prevent late writes. A reader that also asks for the write lock waits for itself. Every
     waiting program is notified whenever another one joins or leaves the queue, so no more than a
     few hundred should wait. Do not create other keys that start with ``name + "/"``.
     """
 
     def __init__(self, db: Client[Any], name: str) -> None:
-        self._db = checked(db)
-        self._name = label("name", name)
+        self._db = check_client_type(db)
+        self._name = check_nonempty_str("name", name)
 
     def read(
         self,
@@ -89,11 +95,13 @@ class ReadWriteLock:
         ttl: int = 10,
         timeout: float | None = None,
         on_lost: Callable[[], object] | None = None,
-    ) -> AbstractContextManager[Place]:
+    ) -> AbstractContextManager[Claim]:
         """Wait until no writer is ahead in the queue, and hold the lock for reading while the
         ``with`` block runs. The arguments and errors are those of `Semaphore.take`."""
-        own, others = f"{self._name}/read/", f"{self._name}/write/"
-        return _turn(self._db, own, others, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        own_prefix, blocker_prefix = f"{self._name}/read/", f"{self._name}/write/"
+        return _acquire_in_order(
+            self._db, own_prefix, blocker_prefix, ttl=ttl, timeout=timeout, on_lost=on_lost
+        )
 
     def write(
         self,
@@ -101,50 +109,56 @@ class ReadWriteLock:
         ttl: int = 10,
         timeout: float | None = None,
         on_lost: Callable[[], object] | None = None,
-    ) -> AbstractContextManager[Place]:
+    ) -> AbstractContextManager[Claim]:
         """Wait until nobody is ahead in the queue, and hold the lock for writing while the
         ``with`` block runs. The arguments and errors are those of `Semaphore.take`."""
-        own, others = f"{self._name}/write/", f"{self._name}/"
-        return _turn(self._db, own, others, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        own_prefix, blocker_prefix = f"{self._name}/write/", f"{self._name}/"
+        return _acquire_in_order(
+            self._db, own_prefix, blocker_prefix, ttl=ttl, timeout=timeout, on_lost=on_lost
+        )
 
 
 @contextmanager
-def _turn(
+def _acquire_in_order(
     db: Client[Any],
-    own: str,
-    others: str,
+    own_prefix: str,
+    blocker_prefix: str,
     *,
-    places: int = 1,
+    permits: int = 1,
     ttl: int,
     timeout: float | None,
     on_lost: Callable[[], object] | None,
-) -> Iterator[Place]:
-    """Join the queue with a key under the prefix ``own``, and wait until fewer than ``places`` keys
-    under ``others`` are older than that key."""
-    waiting = Waiting(db, f"a place in {own!r}", timeout)
+) -> Iterator[Claim]:
+    """Join the queue with a key under the prefix ``own_prefix``, and wait until fewer than ``permits`` keys
+    under ``blocker_prefix`` are older than that key."""
+    context = RecipeCallContext(db, f"a place in {own_prefix!r}", timeout)
 
-    def line_up(lease: Lease) -> Place:
-        key = f"{own}{lease.id:x}"
-        waiting.enroll(key, lease)
+    def enqueue_and_wait(lease: Lease) -> Claim:
+        key = f"{own_prefix}{lease.id:x}"
+        context.create_leased_key(key, lease)
         while True:
-            line = waiting.commit(Get(key), Get(prefix=others))
-            entry = line.found.get(key)
+            queue = context.commit(Get(key), Get(prefix=blocker_prefix))
+            entry = queue.found.get(key)
             if entry is None:
-                raise Lost(f"the place in the queue was lost: {key}")
-            first = entry.create_revision
-            older = {other.key for other in line.found.values() if other.create_revision < first}
-            if len(older) < places:
-                return Place(lease, entry)
+                raise LeaseLost(f"the place in the queue was lost: {key}")
+            own_revision = entry.create_revision
+            older = {
+                other.key for other in queue.found.values() if other.create_revision < own_revision
+            }
+            if len(older) < permits:
+                return Claim(lease, entry)
             with suppress(Compacted):  # some keys may have been deleted: check again
-                waiting.persist(partial(shorter, older, line.revision))
+                context.retry_while_unavailable(
+                    partial(wait_for_predecessors, older, queue.revision)
+                )
 
-    def shorter(older: set[str], after: int) -> None:
-        with waiting.db.watch(prefix=others, after=after) as changes:
-            while len(older) >= places:
-                change = waiting.next(changes)
+    def wait_for_predecessors(older: set[str], after: int) -> None:
+        with context.db.watch(prefix=blocker_prefix, after=after) as changes:
+            while len(older) >= permits:
+                change = context.wait_for_event(changes)
                 # New keys are behind this one in the queue, so only deletions matter.
                 if change.entry is None:
                     older.discard(change.key)
 
-    with waiting.holding(line_up, ttl, on_lost) as place:
-        yield place
+    with context.hold_lease(enqueue_and_wait, ttl, on_lost) as claim:
+        yield claim

@@ -15,186 +15,192 @@ from time import monotonic, sleep
 from typing import Any, Final, TypeVar
 
 from kvorum.client import (
-    Busy,
-    Change,
     Client,
-    Committed,
+    CommitResult,
     Compacted,
     Entry,
     Error,
-    Guard,
     Key,
     Lease,
-    Lost,
+    LeaseLost,
     OutcomeUnknown,
     Put,
-    Step,
+    TxnGuard,
+    TxnOp,
     Unavailable,
+    WaitTimeout,
     Watch,
+    WatchEvent,
 )
-from kvorum.client.arguments import function, seconds
-from kvorum.client.outages import Outage, recast
+from kvorum.client.arguments import check_callback, check_seconds
+from kvorum.client.outages import OutageBackoff, convert_error
 
 T = TypeVar("T")
 
-_LONGEST: Final = 3.0
+_LEASE_CHECK_SECONDS: Final = 3.0
 """Seconds between checks of the lease."""
-_CONFLICTS: Final = 2.0
+_MIN_CONFLICT_RETRY_SECONDS: Final = 2.0
 """Seconds during which conflicts are retried even with a shorter timeout, such as 0."""
-_LONGEST_BACKOFF: Final = 0.2
+_MAX_BACKOFF_SECONDS: Final = 0.2
 """Seconds to wait after a conflict, at most."""
 
 
-def checked(db: Client[T]) -> Client[T]:
+def check_client_type(db: Client[T]) -> Client[T]:
     """Return a recipe's client. Raises TypeError for anything else, including the other form."""
     if not isinstance(db, Client):
         raise TypeError(f"this recipe requires a kvorum.Client, not {type(db).__name__}")
     return db
 
 
-class Waiting:
+class RecipeCallContext:
     """One call of a recipe, which waits for up to ``timeout`` seconds, and only while its lease, if
-    it has one, is held. ``what`` names the recipe in errors and logs."""
+    it has one, is held. ``description`` names the recipe in errors and logs."""
 
     def __init__(
-        self, db: Client[Any], what: str, timeout: float | None, lease: Lease | None = None
+        self, db: Client[Any], description: str, timeout: float | None, lease: Lease | None = None
     ) -> None:
         self.lease = lease
-        self._what = what
-        self._started = monotonic()
-        self._until = None if timeout is None else self._started + seconds("timeout", timeout)
-        self._outage = Outage(what, self._until)
-        self._backoff = 0.001
+        self._description = description
+        self._started_at = monotonic()
+        self._deadline = (
+            None if timeout is None else self._started_at + check_seconds("timeout", timeout)
+        )
+        self._outage_backoff = OutageBackoff(description, self._deadline)
+        self._conflict_backoff = 0.001
         self._view = db._view
-        self.db: Client = db._changed(model=bytes, serializable=False, until=self._until)
+        self.db: Client = db._derive(model=bytes, serializable=False, until=self._deadline)
         """The client for this call. It is untyped, and its reads are never out of date."""
 
-    def raw(self, value: object) -> bytes:
+    def encode_value(self, value: object) -> bytes:
         """Return a value as the program's client, which may be typed, would store it."""
-        return self._view.raw(value)
+        return self._view.encode_value(value)
 
-    def typed(self, entry: Entry) -> Entry[Any]:
+    def to_typed_entry(self, entry: Entry) -> Entry[Any]:
         """Return an entry as the program's client would have read it."""
         return replace(entry, model=self._view.model)
 
     # --- waiting for other programs -------------------------------------------------------------
 
-    def next(self, changes: Watch[Change]) -> Change:
+    def wait_for_event(self, changes: Watch[WatchEvent]) -> WatchEvent:
         """Return the next change. Raises Busy or Lost."""
         while True:
-            left = self._left(_LONGEST)
+            remaining = self._clamp_to_deadline(_LEASE_CHECK_SECONDS)
             try:
-                return changes.wait(left)
+                return changes.wait(remaining)
             except TimeoutError:
                 continue
 
-    def pause(self, duration: float) -> None:
+    def sleep_within_deadline(self, duration: float) -> None:
         """Wait for this many seconds, or for the time that is left. Raises Busy if none is left."""
-        sleep(self._left(duration))
+        sleep(self._clamp_to_deadline(duration))
 
     def back_off(self) -> None:
         """Wait after another program was quicker. Raises Busy if the time is up."""
-        if monotonic() > self._started + _CONFLICTS:
-            self._left(0)
+        if monotonic() > self._started_at + _MIN_CONFLICT_RETRY_SECONDS:
+            self._clamp_to_deadline(0)
         # The pause is random, because programs that conflicted would otherwise conflict again.
-        sleep(random.uniform(0, self._backoff))
-        self._backoff = min(self._backoff * 2, _LONGEST_BACKOFF)
+        sleep(random.uniform(0, self._conflict_backoff))
+        self._conflict_backoff = min(self._conflict_backoff * 2, _MAX_BACKOFF_SECONDS)
 
-    def _left(self, most: float) -> float:
+    def _clamp_to_deadline(self, duration: float) -> float:
         self._check_lease()
-        if self._until is None:
-            return most
-        left = self._until - monotonic()
-        if left <= 0:
-            raise Busy(f"gave up waiting for {self._what}")
-        return min(left, most)
+        if self._deadline is None:
+            return duration
+        remaining = self._deadline - monotonic()
+        if remaining <= 0:
+            raise WaitTimeout(f"gave up waiting for {self._description}")
+        return min(remaining, duration)
 
     def _check_lease(self) -> None:
         if self.lease is not None and not self.lease.held:
-            raise Lost(f"the lease for {self._what} was lost")
+            raise LeaseLost(f"the lease for {self._description} was lost")
 
     # --- waiting for a server -------------------------------------------------------------------
 
-    def sit_out(self, error: Error) -> None:
+    def wait_before_retry(self, error: Error) -> None:
         """Wait before the next attempt to reach a server. Raises Lost, and Unavailable if the time
         is up or the client has never reached a server, in which case its address may be wrong."""
         if not self._view.session.revision:
-            raise recast(error, Unavailable) from None
+            raise convert_error(error, Unavailable) from None
         self._check_lease()
-        sleep(self._outage.pause(error))
+        sleep(self._outage_backoff.next_delay(error))
 
-    def persist(self, attempt: Callable[[], T]) -> T:
+    def retry_while_unavailable(self, attempt: Callable[[], T]) -> T:
         """Repeat an attempt until a server responds. Repeating it must do no harm."""
         while True:
             try:
                 result = attempt()
             except (Unavailable, OutcomeUnknown) as error:
-                self.sit_out(error)
+                self.wait_before_retry(error)
             else:
-                self._outage.end()
+                self._outage_backoff.reset()
                 return result
 
     def commit(
         self,
-        *steps: Step,
-        when: Guard | Sequence[Guard] = (),
-        otherwise: Step | tuple[Step, ...] = (),
-    ) -> Committed:
+        *ops: TxnOp,
+        when: TxnGuard | Sequence[TxnGuard] = (),
+        otherwise: TxnOp | tuple[TxnOp, ...] = (),
+    ) -> CommitResult:
         """Repeat a transaction until a server responds. Its conditions must prevent it from taking
         effect twice, because an earlier attempt may have succeeded, or may still do so."""
-        return self.persist(
-            partial(self.db.commit, *steps, when=when, otherwise=otherwise, retry=True)
+        return self.retry_while_unavailable(
+            partial(self.db.commit, *ops, when=when, otherwise=otherwise, retry=True)
         )
 
-    def enroll(self, key: str, lease: Lease, value: str = "") -> None:
+    def create_leased_key(self, key: str, lease: Lease, value: str = "") -> None:
         """Create a key that belongs to the lease, and is written only once."""
         self.commit(Put(key, value, lease=lease), when=Key(key).missing)
 
-    def once(
-        self, steps: list[Put], *, seen: Committed, fence: str, scope: str, when: list[Guard]
+    def write_at_most_once(
+        self, puts: list[Put], *, state: CommitResult, fence: str, prefix: str, when: list[TxnGuard]
     ) -> bool:
-        """Write the ``steps`` at most once, and return whether they were written. That requires
-        ``when`` to be true, and the key ``fence`` not to have changed since it was ``seen``.
+        """Write the ``puts`` at most once, and return whether they were written. That requires
+        ``when`` to be true, and the key ``fence`` not to have changed since it was ``state``.
 
         If the response is lost, this overwrites the fence so that the request cannot succeed later,
-        and looks for the first step in the history of the prefix ``scope``. No other program may
+        and looks for the first step in the history of the prefix ``prefix``. No other program may
         write that key with that value. Raises OutcomeUnknown if the time is up before that, or the
         history has been compacted.
         """
-        unchanged = seen.found.get(fence) or Key(fence).missing
+        unchanged = state.found.get(fence) or Key(fence).missing
         try:
-            return bool(self.db.commit(*steps, when=[unchanged, *when]))
+            return bool(self.db.commit(*puts, when=[unchanged, *when]))
         except Unavailable as error:
-            self.sit_out(error)
+            self.wait_before_retry(error)
             return False
         except OutcomeUnknown as error:
             unknown = error
         try:
-            written = self.history(steps[0].key, Put(fence, ""), scope, seen.revision)
+            written = self.fence_and_read_history(
+                puts[0].key, Put(fence, ""), prefix, state.revision
+            )
         except (Unavailable, Compacted):
             raise unknown from None
-        return steps[0].value in written
+        return puts[0].value in written
 
-    def history(self, key: str | bytes, last: Put, scope: str, after: int) -> list[bytes]:
-        """Write ``last``, and return the values that ``key`` was given between the revision
-        ``after`` and that write. Both keys must start with ``scope``. Raises Compacted."""
-        end = (self.commit(last)).revision
+    def fence_and_read_history(
+        self, key: str | bytes, fence_put: Put, prefix: str, after: int
+    ) -> list[bytes]:
+        """Write ``fence_put``, and return the values that ``key`` was given between the revision
+        ``after`` and that write. Both keys must start with ``prefix``. Raises Compacted."""
+        end_revision = (self.commit(fence_put)).revision
 
-        def read() -> list[bytes]:
+        def read_history() -> list[bytes]:
             values = []
-            with self.db.watch(prefix=scope, after=after) as changes:
+            with self.db.watch(prefix=prefix, after=after) as changes:
                 try:
-                    while (change := changes.wait(_LONGEST)).revision < end:
+                    while (change := changes.wait(_LEASE_CHECK_SECONDS)).revision < end_revision:
                         if change.key == key and change.entry is not None:
                             values.append(change.entry.value)
                 except TimeoutError:
                     raise Unavailable("the server did not send the history in time") from None
             return values
 
-        return self.persist(read)
+        return self.retry_while_unavailable(read_history)
 
     @contextmanager
-    def holding(
+    def hold_lease(
         self,
         acquire: Callable[[Lease], T],
         ttl: int,
@@ -202,27 +208,27 @@ class Waiting:
     ) -> Iterator[T]:
         """Hold a lease, and what ``acquire`` gets with it, while the block runs. If the lease is
         lost before the block starts, start again with a new one, without telling the program."""
-        function("on_lost", on_lost)
+        check_callback("on_lost", on_lost)
         entered: list[Lease] = []
 
-        def tell() -> None:
+        def notify_lost() -> None:
             if on_lost is not None and entered and not entered[0].held:
                 on_lost()
 
         while True:
             try:
-                with self.db.lease(ttl=ttl, on_lost=tell) as lease:
+                with self.db.lease(ttl=ttl, on_lost=notify_lost) as lease:
                     self.lease = lease
                     acquired = acquire(lease)
-                    # Before the check, so that no loss goes unnoticed by both the check and `tell`.
+                    # Before the check, so that no loss goes unnoticed by both the check and `notify_lost`.
                     entered.append(lease)
                     if lease.held:
                         yield acquired
                         return
                     entered.clear()
-            except (Lost, Unavailable) as error:
+            except (LeaseLost, Unavailable) as error:
                 if entered:
                     raise
                 self.lease = None
                 if isinstance(error, Unavailable):
-                    self.sit_out(error)
+                    self.wait_before_retry(error)

@@ -4,37 +4,37 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvorum.common.masking import without_secrets
-from kvorum.sidecar.backup.names import Backup
+from kvorum.common.masking import redact_text
+from kvorum.sidecar.backup.names import BackupObject
 
 
 class BackupError(Exception):
     """Raised when a backup cannot be created, found or read. The message is meant for people, and
     may contain the archive's URL."""
 
-    def __init__(self, text: str) -> None:
-        super().__init__(without_secrets(text))
+    def __init__(self, message: str) -> None:
+        super().__init__(redact_text(message))
 
 
 class ArchiveError(BackupError):
     """Raised when the archive does not respond, or refuses a request."""
 
 
-class NotCovered(BackupError):
+class NoMatchingBackupError(BackupError):
     """Raised when no backup contains the requested revision or time."""
 
 
-class FailedTest(BackupError):
+class VerificationError(BackupError):
     """Raised when a test finds that these objects cannot be used for a restore."""
 
-    def __init__(self, text: str, backups: Sequence[Backup]) -> None:
-        super().__init__(text)
+    def __init__(self, message: str, backups: Sequence[BackupObject]) -> None:
+        super().__init__(message)
         self.backups = backups
 
 
-class DamagedBackup(BackupError):
+class CorruptBackupError(BackupError):
     """Raised when an object is missing, or does not match the checksums in its name."""
 
-    def __init__(self, backup: Backup, why: str) -> None:
-        super().__init__(f"{backup.label} is damaged: {why}")
+    def __init__(self, backup: BackupObject, reason: str) -> None:
+        super().__init__(f"{backup.display_name} is damaged: {reason}")
         self.backup = backup

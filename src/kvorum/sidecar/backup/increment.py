@@ -11,229 +11,237 @@ import google_crc32c
 from google.protobuf.message import DecodeError
 
 from kvorum.common.pb import backuppb as pb
-from kvorum.common.types import Item
-from kvorum.member.mvcc.revision import REV_KEY_LEN, main_of
-from kvorum.sidecar.backup.errors import DamagedBackup
-from kvorum.sidecar.backup.names import Backup
-from kvorum.sidecar.backup.packing import packed, pieces
+from kvorum.common.types import KeyValuePair
+from kvorum.member.mvcc.revision import REV_KEY_LEN, main_revision
+from kvorum.sidecar.backup.errors import CorruptBackupError
+from kvorum.sidecar.backup.names import BackupObject
+from kvorum.sidecar.backup.packing import iter_decompressed_chunks, open_compressed_writer
 
-MAX_HELD: Final = 128 << 20
+MAX_MEMORY_BYTES: Final = 128 << 20
 """Maximum bytes of changes in memory at once: the largest record, or all leases and users. An
 object that needs more was not written by a member."""
-PART: Final = 256 << 10
+PART_BYTES: Final = 256 << 10
 """Bytes of records to encode at once. Python's global lock is held meanwhile."""
-UNKNOWN_TTL: Final = 60
+FALLBACK_TTL_SECONDS: Final = 60
 """The TTL, in seconds, for a lease that expired before its TTL could be requested."""
-LEASES: Final = 2000
+LEASES_PER_PART: Final = 2000
 """Number of leases to encode at once."""
-_UNPACKED_RATIO: Final = 3
+_MEMORY_EXPANSION_RATIO: Final = 3
 """Leases take this many times more space in memory than in a file."""
-_OBJECT: Final = 60
+_OBJECT_OVERHEAD_BYTES: Final = 60
 """Bytes of overhead for each Python string, whatever its length."""
 # The wire types of the fields of an `Increment`.
-_NUMBER: Final = 0
-_BYTES: Final = 2
+_WIRE_VARINT: Final = 0
+_WIRE_LENGTH_DELIMITED: Final = 2
 
 
-class Taken(NamedTuple):
-    """Everything written after revision ``after``, up to ``last``. ``mark`` is the checksum of
+class ChangeBatch(NamedTuple):
+    """Everything written after revision ``after``, up to ``last``. ``revision_crc`` is the checksum of
     revision ``last``.
 
-    ``items`` are the records, in lists. If leases were not followed continuously, ``leases`` starts
+    ``iter_records`` are the records, in lists. If leases were not followed continuously, ``leases`` starts
     with a complete list, as of revision ``leases_at``. ``users`` has the buckets of users and roles
-    if they changed, as of revision ``users_at``. ``more`` is set if further changes are ready to be
+    if they changed, as of revision ``users_at``. ``has_more`` is set if further changes are ready to be
     taken.
     """
 
     after: int
     last: int
-    mark: int
-    items: Iterable[list[Item]]
+    revision_crc: int
+    iter_records: Iterable[list[KeyValuePair]]
     writings: Sequence[pb.Writing] = ()
     leases: Iterable[pb.LeaseChange] = ()
     leases_at: int = 0
     users: Sequence[pb.SmallBucket] = ()
     users_at: int = 0
-    more: bool = False
+    has_more: bool = False
 
     @property
     def is_empty(self) -> bool:
         return self.after == self.last and not (self.leases or self.leases_at or self.users_at)
 
 
-def checksum(revision: bytes, record: bytes) -> int:
+def compute_revision_crc(revision: bytes, record: bytes) -> int:
     """Return the checksum that identifies a revision, computed from its first record."""
     return int(google_crc32c.value(revision + record))
 
 
-def write_increment(path: Path, cluster: int, taken: Taken) -> None:
+def write_increment(path: Path, cluster: int, batch: ChangeBatch) -> None:
     """Write changes to a new file, part by part. Protobuf merges concatenated messages into one."""
-    head = pb.Increment(
+    header = pb.Increment(
         cluster_id=cluster,
-        after=taken.after,
-        last=taken.last,
-        writings=taken.writings,
-        leases_at=taken.leases_at,
-        users=taken.users,
-        users_at=taken.users_at,
+        after=batch.after,
+        last=batch.last,
+        writings=batch.writings,
+        leases_at=batch.leases_at,
+        users=batch.users,
+        users_at=batch.users_at,
     )
-    with packed(path) as file:
-        file.write(head.SerializeToString())
-        leases = iter(taken.leases)
-        while some := list(islice(leases, LEASES)):
-            file.write(pb.Increment(leases=some).SerializeToString())
-        for part in _parts(taken.items):
+    with open_compressed_writer(path) as file:
+        file.write(header.SerializeToString())
+        leases = iter(batch.leases)
+        while chunk := list(islice(leases, LEASES_PER_PART)):
+            file.write(pb.Increment(leases=chunk).SerializeToString())
+        for part in _split_records_into_messages(batch.iter_records):
             file.write(part.SerializeToString())
 
 
-def _parts(lists: Iterable[list[Item]]) -> Iterator[pb.Increment]:
+def _split_records_into_messages(batches: Iterable[list[KeyValuePair]]) -> Iterator[pb.Increment]:
     revisions, records, size = list[bytes](), list[bytes](), 0
-    for items in lists:
+    for items in batches:
         for revision, record in items:
             revisions.append(revision)
             records.append(record)
             size += len(record) + REV_KEY_LEN
-            if size >= PART:
+            if size >= PART_BYTES:
                 yield pb.Increment(revisions=revisions, records=records)
                 revisions, records, size = [], [], 0
     yield pb.Increment(revisions=revisions, records=records)
 
 
-class Changes(NamedTuple):
+class IncrementReader(NamedTuple):
     """The changes in a file, read piece by piece to save memory.
 
     Both methods raise DamagedBackup if the content does not match the file's name.
     """
 
     path: Path
-    backup: Backup
+    backup: BackupObject
 
-    def rest(self) -> pb.Increment:
+    def read_metadata(self) -> pb.Increment:
         """Read the whole file, and return everything except the records."""
-        found = pb.Increment()
-        for _ in self._read(found):
+        metadata = pb.Increment()
+        for _ in self._decode_records(metadata):
             pass
-        return found
+        return metadata
 
-    def items(self) -> Iterator[list[Item]]:
+    def iter_records(self) -> Iterator[list[KeyValuePair]]:
         """Yield the records in order."""
-        return self._read(pb.Increment())
+        return self._decode_records(pb.Increment())
 
-    def _read(self, rest: pb.Increment) -> Iterator[list[Item]]:
-        """Yield the records, and add everything else to ``rest``."""
-        revisions, records, reached, held = list[bytes](), list[bytes](), b"", 0
+    def _decode_records(self, metadata: pb.Increment) -> Iterator[list[KeyValuePair]]:
+        """Yield the records, and add everything else to ``metadata``."""
+        revisions, records, last_key, memory_bytes = list[bytes](), list[bytes](), b"", 0
         try:
-            for part in _read_parts(self.path):
+            for part in _iter_partial_messages(self.path):
                 revisions += part.revisions
                 records += part.records
                 part.ClearField("revisions")
                 part.ClearField("records")
-                rest.MergeFrom(part)
-                held += _UNPACKED_RATIO * part.ByteSize()
+                metadata.MergeFrom(part)
+                memory_bytes += _MEMORY_EXPANSION_RATIO * part.ByteSize()
                 # Revisions without a record, or records without a revision, wait for the next part.
-                waiting = revisions[len(records) :] + records[len(revisions) :]
-                _check_held(held + sum(map(len, waiting)) + _OBJECT * len(waiting))
+                unpaired = revisions[len(records) :] + records[len(revisions) :]
+                _check_memory_limit(
+                    memory_bytes + sum(map(len, unpaired)) + _OBJECT_OVERHEAD_BYTES * len(unpaired)
+                )
                 items = list(zip(revisions, records, strict=False))
                 del revisions[: len(items)], records[: len(items)]
                 if items:
-                    _check_order(reached, items, self.backup)
-                    reached = items[-1][0]
+                    _check_revision_order(last_key, items, self.backup)
+                    last_key = items[-1][0]
                     yield items
             if revisions or records:
                 raise ValueError("it has records without a revision")
-            _check_ends(rest, reached, self.backup)
+            _check_content_matches_name(metadata, last_key, self.backup)
         except DecodeError:
-            raise DamagedBackup(self.backup, "its changes cannot be decoded") from None
+            raise CorruptBackupError(self.backup, "its changes cannot be decoded") from None
         except ValueError as error:
-            raise DamagedBackup(self.backup, str(error)) from None
+            raise CorruptBackupError(self.backup, str(error)) from None
 
 
-def _read_parts(path: Path) -> Iterator[pb.Increment]:
+def _iter_partial_messages(path: Path) -> Iterator[pb.Increment]:
     """Parse a message piece by piece. Each part consists of complete fields, and together they make
     up the message."""
     buffer, needed = bytearray(), 1
-    for piece in pieces(path):
-        buffer += piece
+    for chunk in iter_decompressed_chunks(path):
+        buffer += chunk
         if len(buffer) < needed:
             continue
-        end, needed = _whole_fields(buffer)
-        _check_held(needed)
+        end, needed = _find_last_field_boundary(buffer)
+        _check_memory_limit(needed)
         yield pb.Increment.FromString(bytes(memoryview(buffer)[:end]))
         del buffer[:end]
     if buffer:
         raise ValueError("the end of the file is missing")
 
 
-def _whole_fields(data: bytearray) -> tuple[int, int]:
+def _find_last_field_boundary(data: bytearray) -> tuple[int, int]:
     """Return where the last complete field ends, and how many bytes the next field needs. Raises
     ValueError if the data is not a valid message."""
     end = 0
     while end < len(data):
         try:
-            tag, at = _read_varint(data, end)
-            value, at = _read_varint(data, at)
+            tag, offset = _read_varint(data, end)
+            value, offset = _read_varint(data, offset)
         except IndexError:
             return end, len(data) - end + 1
-        if tag & 7 == _BYTES:
-            at += value
-        elif tag & 7 != _NUMBER:
+        if tag & 7 == _WIRE_LENGTH_DELIMITED:
+            offset += value
+        elif tag & 7 != _WIRE_VARINT:
             raise ValueError("its changes cannot be decoded")
-        if at > len(data):
-            return end, at - end
-        end = at
+        if offset > len(data):
+            return end, offset - end
+        end = offset
     return end, 1
 
 
-def _read_varint(data: bytearray, at: int) -> tuple[int, int]:
+def _read_varint(data: bytearray, offset: int) -> tuple[int, int]:
     """Return the number at an offset, and the offset after it. Raises IndexError if the data ends
     early."""
-    value = data[at]
+    value = data[offset]
     if value < 0x80:
-        return value, at + 1
+        return value, offset + 1
     value &= 0x7F
     for shift in range(7, 70, 7):
-        at += 1
-        byte = data[at]
+        offset += 1
+        byte = data[offset]
         value |= (byte & 0x7F) << shift
         if byte < 0x80:
-            return value, at + 1
+            return value, offset + 1
     raise ValueError("its changes cannot be decoded")
 
 
-def _check_held(size: int) -> None:
-    if size > MAX_HELD:
-        raise ValueError(f"reading it would take more than {MAX_HELD >> 20} MiB of memory")
+def _check_memory_limit(size: int) -> None:
+    if size > MAX_MEMORY_BYTES:
+        raise ValueError(f"reading it would take more than {MAX_MEMORY_BYTES >> 20} MiB of memory")
 
 
-def _check_order(reached: bytes, items: list[Item], backup: Backup) -> None:
+def _check_revision_order(last_key: bytes, items: list[KeyValuePair], backup: BackupObject) -> None:
     """Check that the revisions are in order, because readers use binary search and append records
     as they come."""
-    revisions = [reached, *(revision for revision, _ in items)]
+    revisions = [last_key, *(revision for revision, _ in items)]
     if any(first >= second for first, second in pairwise(revisions)):
         raise ValueError("its revisions are not in order")
     if any(not REV_KEY_LEN <= len(revision) <= REV_KEY_LEN + 1 for revision in revisions[1:]):
         raise ValueError("it has an invalid revision")
-    if main_of(revisions[1]) <= backup.after:
+    if main_revision(revisions[1]) <= backup.after:
         raise ValueError(
-            f"it starts with revision {main_of(revisions[1])}, which its name excludes"
+            f"it starts with revision {main_revision(revisions[1])}, which its name excludes"
         )
 
 
-def _check_ends(found: pb.Increment, reached: bytes, backup: Backup) -> None:
-    if (found.cluster_id, found.after, found.last) != (backup.cluster, backup.after, backup.last):
+def _check_content_matches_name(
+    metadata: pb.Increment, last_key: bytes, backup: BackupObject
+) -> None:
+    if (metadata.cluster_id, metadata.after, metadata.last) != (
+        backup.cluster,
+        backup.after,
+        backup.last,
+    ):
         raise ValueError("its content does not match its name")
-    if reached and main_of(reached) != found.last:
+    if last_key and main_revision(last_key) != metadata.last:
         raise ValueError(
-            f"it ends with revision {main_of(reached)}, but its name says {found.last}"
+            f"it ends with revision {main_revision(last_key)}, but its name says {metadata.last}"
         )
 
 
-def revision_at(found: pb.Increment, time: float) -> int:
+def find_revision_at_time(metadata: pb.Increment, time: float) -> int:
     """Return the newest revision that is known to have been written by ``time``; 0 if all of them
     may be later."""
     newest = 0
-    ends = [writing.revision - 1 for writing in found.writings[1:]] + [found.last]
-    for writing, end in zip(found.writings, ends, strict=True):
-        if writing.time and writing.time <= time * 1000:
+    ends = [write.revision - 1 for write in metadata.writings[1:]] + [metadata.last]
+    for write, end in zip(metadata.writings, ends, strict=True):
+        if write.time and write.time <= time * 1000:
             newest = end
     return newest

@@ -8,84 +8,107 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
-from kvorum.sidecar.backup.names import Backup
-from kvorum.sidecar.backup.timelines import Timeline, present
+from kvorum.sidecar.backup.names import BackupObject
+from kvorum.sidecar.backup.timelines import Timeline, exclude_future_backups
 
-DAY: Final = 86400
-_ALL: Final = re.compile(r"(\d{1,6})([hdw])", re.ASCII)
-_SOME: Final = re.compile(r"(\d{1,6})(daily|weekly|monthly)", re.ASCII)
-_SECONDS: Final = {"h": 3600, "d": DAY, "w": 7 * DAY}
+DAY_SECONDS: Final = 86400
+_DURATION_RULE: Final = re.compile(r"(\d{1,6})([hdw])", re.ASCII)
+_PERIODIC_RULE: Final = re.compile(r"(\d{1,6})(daily|weekly|monthly)", re.ASCII)
+_SECONDS_PER_UNIT: Final = {"h": 3600, "d": DAY_SECONDS, "w": 7 * DAY_SECONDS}
 # Weeks use %G, the ISO year. With %Y, the week around New Year would count twice.
-_PERIODS: Final = {"daily": "%Y%m%d", "weekly": "%G%V", "monthly": "%Y%m"}
+_PERIOD_FORMATS: Final = {"daily": "%Y%m%d", "weekly": "%G%V", "monthly": "%Y%m"}
 
 
-class KeepRules(NamedTuple):
-    """Everything from the last ``whole`` seconds is kept. From before that, ``some`` gives the
+class RetentionPolicy(NamedTuple):
+    """Everything from the last ``keep_all_seconds`` seconds is kept. From before that, ``periodic`` gives the
     number of days, weeks or months to keep the first full backup of."""
 
-    whole: int
-    some: tuple[tuple[int, str], ...]
+    keep_all_seconds: int
+    periodic: tuple[tuple[int, str], ...]
 
 
-def read_rules(text: str) -> KeepRules | None:
+def parse_retention_policy(text: str) -> RetentionPolicy | None:
     """Parse ``--backup-keep``. Return None for an empty text, which means that nothing is ever
     deleted. Raises ValueError with a message for people."""
     if not text:
         return None
-    whole, some = 0, list[tuple[int, str]]()
+    keep_all_seconds, periodic = 0, list[tuple[int, str]]()
     for part in text.replace(" ", "").split(","):
-        if match := _ALL.fullmatch(part):
-            whole = max(whole, int(match[1]) * _SECONDS[match[2]])
-        elif match := _SOME.fullmatch(part):
-            some.append((int(match[1]), _PERIODS[match[2]]))
+        if match := _DURATION_RULE.fullmatch(part):
+            keep_all_seconds = max(keep_all_seconds, int(match[1]) * _SECONDS_PER_UNIT[match[2]])
+        elif match := _PERIODIC_RULE.fullmatch(part):
+            periodic.append((int(match[1]), _PERIOD_FORMATS[match[2]]))
         else:
             raise ValueError(
                 f'invalid rule "{part}": expected something like 12h, 2d, 30daily, 8weekly or'
                 " 12monthly"
             )
-    if not whole:
+    if not keep_all_seconds:
         raise ValueError("specify how long to keep everything, such as 2d")
-    return KeepRules(whole, tuple(some))
+    return RetentionPolicy(keep_all_seconds, tuple(periodic))
 
 
-def superfluous(found: Sequence[Timeline], rules: KeepRules, now: float) -> list[Backup]:
+def find_expired_backups(
+    timelines: Sequence[Timeline], policy: RetentionPolicy, now: float
+) -> list[BackupObject]:
     """Return the backups that the rules do not keep, oldest first. Backups dated in the future are
     ignored: they are not deleted, and do not count."""
-    found = present(found, now)
-    border = now - rules.whole
+    timelines = exclude_future_backups(timelines, now)
+    cutoff = now - policy.keep_all_seconds
     # A damaged backup must not displace an intact one, so the rules also apply without them.
-    intact = [timeline.without(timeline.damaged) for timeline in found]
-    kept = {*_first_of_each(found, rules), *_first_of_each(intact, rules)}
-    for timeline, usable in zip(found, intact, strict=True):
+    intact = [timeline.exclude_backups(timeline.corrupt_backups) for timeline in timelines]
+    retained = {
+        *_select_first_full_per_period(timelines, policy),
+        *_select_first_full_per_period(intact, policy),
+    }
+    for timeline, usable in zip(timelines, intact, strict=True):
         # If backups stopped long ago, the last ones are more valuable than ever.
-        if timeline.ended > border or timeline is found[-1]:
-            kept.update(_whole(timeline, border), _whole(usable, border))
-    oldest = min((one.time for one in kept), default=border)
-    gone = [one for timeline in found for one in timeline.all if one not in kept]
-    gone += [one for timeline in found for one in timeline.tests if one.time < oldest]
+        if timeline.end_time > cutoff or timeline is timelines[-1]:
+            retained.update(
+                _select_needed_since_cutoff(timeline, cutoff),
+                _select_needed_since_cutoff(usable, cutoff),
+            )
+    oldest = min((backup.time for backup in retained), default=cutoff)
+    expired = [
+        backup
+        for timeline in timelines
+        for backup in timeline.data_backups
+        if backup not in retained
+    ]
+    expired += [test for timeline in timelines for test in timeline.tests if test.time < oldest]
     # A note has the time of its object. It is deleted after that object, because sorting is stable.
-    times = {one.time for one in gone} - {one.time for one in kept}
-    gone += [one for timeline in found for one in timeline.notes if one.time in times]
-    return sorted(gone, key=lambda one: one.time)
+    times = {backup.time for backup in expired} - {backup.time for backup in retained}
+    expired += [
+        marker
+        for timeline in timelines
+        for marker in timeline.corruption_markers
+        if marker.time in times
+    ]
+    return sorted(expired, key=lambda backup: backup.time)
 
 
-def _whole(timeline: Timeline, border: float) -> Iterator[Backup]:
-    """Return what is needed to restore any time after ``border``: the last full backup before it,
+def _select_needed_since_cutoff(timeline: Timeline, cutoff: float) -> Iterator[BackupObject]:
+    """Return what is needed to restore any time after ``cutoff``: the last full backup before it,
     and everything since."""
-    before = [one for one in timeline.fulls if one.time <= border]
+    before = [backup for backup in timeline.fulls if backup.time <= cutoff]
     first = before[-1].last if before else 0
-    return (one for one in timeline.all if one.last >= first)
+    return (backup for backup in timeline.data_backups if backup.last >= first)
 
 
-def _first_of_each(found: Sequence[Timeline], rules: KeepRules) -> Iterator[Backup]:
+def _select_first_full_per_period(
+    timelines: Sequence[Timeline], policy: RetentionPolicy
+) -> Iterator[BackupObject]:
     """Return the first full backup of each of the last days, weeks or months that have one.
     Timelines are treated separately, because they may belong to different clusters."""
-    fulls = sorted((one for line in found for one in line.fulls), key=lambda one: one.time)
-    for count, period in rules.some:
-        firsts: defaultdict[str, dict[str, Backup]] = defaultdict(dict)
-        for one in fulls:
-            name = f"{datetime.fromtimestamp(one.time, UTC):{period}}"
-            firsts[name].setdefault(one.timeline, one)
+    fulls = sorted(
+        (backup for timeline in timelines for backup in timeline.fulls),
+        key=lambda backup: backup.time,
+    )
+    for count, period in policy.periodic:
+        first_by_period: defaultdict[str, dict[str, BackupObject]] = defaultdict(dict)
+        for backup in fulls:
+            name = f"{datetime.fromtimestamp(backup.time, UTC):{period}}"
+            first_by_period[name].setdefault(backup.timeline, backup)
         # With a count of 0, the slice would return all of them.
-        for some in list(firsts.values())[-count:] if count else ():
-            yield from some.values()
+        for by_timeline in list(first_by_period.values())[-count:] if count else ():
+            yield from by_timeline.values()

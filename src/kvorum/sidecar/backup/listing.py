@@ -7,164 +7,191 @@ import time
 from collections.abc import AsyncIterator, Collection, Iterable
 from typing import Final
 
-from kvorum.sidecar.backup.archive import Archive, Stored
+from kvorum.sidecar.backup.archive import Archive, StoredObjectInfo
 from kvorum.sidecar.backup.errors import BackupError
-from kvorum.sidecar.backup.names import ENCRYPTED, Backup, BackupKind, read_name
-from kvorum.sidecar.backup.signing import KEYS, SigningKey, Voucher, is_genuine
-from kvorum.sidecar.backup.timelines import AHEAD
+from kvorum.sidecar.backup.names import (
+    ENCRYPTED_SUFFIX,
+    BackupKind,
+    BackupObject,
+    parse_object_name,
+)
+from kvorum.sidecar.backup.signing import KEYS_DIRECTORY, KeyEndorsement, SigningKey, is_signed_by
+from kvorum.sidecar.backup.timelines import MAX_FUTURE_SKEW_SECONDS
 
 MAX_UNSIGNED: Final = 1_000_000
 """Maximum number of unsigned backups to list, at about 500 bytes of memory each. Anyone with write
 access to the archive can add more."""
-_SHOWN: Final = 5
+_MAX_CLUSTERS_IN_ERROR: Final = 5
 """Number of clusters to name in an error."""
 MAX_CLUSTERS: Final = 1000
 """Maximum number of clusters to search for signed backups. With more, none is chosen, because one
 that was not searched may be the right one."""
 
 
-class Listing:
+class BackupListing:
     """The backups of one cluster in an archive."""
 
-    def __init__(self, first_key: str = "", keys: frozenset[str] = frozenset()) -> None:
-        self.first_key = first_key
+    def __init__(self, oldest_key: str = "", trusted_keys: frozenset[str] = frozenset()) -> None:
+        self.oldest_key = oldest_key
         """The public key that has been in the archive the longest."""
-        self.keys = keys
+        self.trusted_keys = trusted_keys
         """The trusted public keys."""
-        self.signed: list[Backup] = []
+        self.signed: list[BackupObject] = []
         """Backups signed with a trusted key."""
-        self.unsigned: list[Backup] = []
+        self.unsigned: list[BackupObject] = []
         """All other backups. Their origin is unknown."""
-        self.left_out = 0
+        self.omitted_count = 0
         """Number of unsigned backups left out because there were too many."""
-        self.unsigned_until = 0
+        self.newest_unsigned_time = 0
         """The time in the name of the newest unsigned backup, ignoring those dated later than the
         store received them."""
-        self.stored = 0.0
+        self.last_stored_at = 0.0
         """When the store received the newest signed backup, by the store's clock."""
 
     @property
-    def trusted(self) -> list[Backup]:
+    def trusted_backups(self) -> list[BackupObject]:
         """The signed backups, and all notes about damage, which can only make Kvorum promise less
         and keep more. If some backups are encrypted, this includes unsigned test results, because
         the person with the decryption key may not have a signing key."""
-        kinds = {BackupKind.DAMAGE}
-        if any(one.name.endswith(ENCRYPTED) for one in self.signed):
+        kinds = {BackupKind.CORRUPTION_MARKER}
+        if any(backup.name.endswith(ENCRYPTED_SUFFIX) for backup in self.signed):
             kinds.add(BackupKind.TEST)
-        return self.signed + [one for one in self.unsigned if one.kind in kinds]
+        return self.signed + [backup for backup in self.unsigned if backup.kind in kinds]
 
-    def add(self, page: Iterable[Stored], genuine: Collection[int], limit: int) -> None:
-        """Sort objects into signed and unsigned. Names whose hash is in ``genuine`` are not
+    def add_objects(
+        self, page: Iterable[StoredObjectInfo], verified_hashes: Collection[int], limit: int
+    ) -> None:
+        """Sort objects into signed and unsigned. Names whose hash is in ``verified_hashes`` are not
         verified again."""
-        for one in page:
-            backup = read_name(one.name, one.size)
+        for info in page:
+            backup = parse_object_name(info.name, info.size)
             if backup is None:
                 continue
-            if hash(one.name) in genuine or self._is_genuine(backup):
+            if hash(info.name) in verified_hashes or self._has_trusted_signature(backup):
                 self.signed.append(backup._replace(is_signed=True))
-                self.stored = max(self.stored, one.time)
+                self.last_stored_at = max(self.last_stored_at, info.time)
                 continue
-            if backup.time <= one.time + AHEAD:
-                self.unsigned_until = max(self.unsigned_until, backup.time)
+            if backup.time <= info.time + MAX_FUTURE_SKEW_SECONDS:
+                self.newest_unsigned_time = max(self.newest_unsigned_time, backup.time)
             if len(self.unsigned) < limit:
                 self.unsigned.append(backup)
             else:
-                self.left_out += 1
+                self.omitted_count += 1
 
-    def _is_genuine(self, backup: Backup) -> bool:
-        for key in self.keys if backup.signer else ():
+    def _has_trusted_signature(self, backup: BackupObject) -> bool:
+        for key in self.trusted_keys if backup.signer else ():
             if key.startswith(backup.signer):
                 # Verifying takes 0.1 ms. Yield after each signature, so that the member's event
                 # loop can run.
                 time.sleep(0)
-                return is_genuine(backup, key)
+                return is_signed_by(backup, key)
         return False
 
 
-async def look(archive: Archive, cluster: int = 0, *, limit: int = MAX_UNSIGNED) -> Listing:
+async def list_backups(
+    archive: Archive, cluster: int = 0, *, limit: int = MAX_UNSIGNED
+) -> BackupListing:
     """List the backups of a cluster, with at most ``limit`` unsigned ones. ``cluster`` is optional
     if the archive has only one.
 
     Raises BackupError if there are several clusters and ``cluster`` is not given.
     """
-    cluster = cluster or await _only_cluster(archive)
-    found = Listing()
+    cluster = cluster or await _infer_cluster_id(archive)
+    listing = BackupListing()
     if cluster:
-        first = await _first_key(archive, cluster)
-        found = Listing(first, await _trusted_keys(archive, cluster, first))
-        async for page in archive.pages(f"{cluster:016x}"):
-            await asyncio.to_thread(found.add, page, archive.genuine, limit)
+        oldest_key = await _find_oldest_signing_key(archive, cluster)
+        listing = BackupListing(
+            oldest_key, await _resolve_trusted_keys(archive, cluster, oldest_key)
+        )
+        async for page in archive.list_object_pages(f"{cluster:016x}"):
+            await asyncio.to_thread(listing.add_objects, page, archive.verified_name_hashes, limit)
     # Python salts its string hashes per process, so an attacker cannot construct a name with the
     # same hash as another.
-    archive.genuine = frozenset(hash(one.name) for one in found.signed)
-    return found
+    archive.verified_name_hashes = frozenset(hash(backup.name) for backup in listing.signed)
+    return listing
 
 
-async def _only_cluster(archive: Archive) -> int:
+async def _infer_cluster_id(archive: Archive) -> int:
     """Return the id of the archive's only cluster, or 0 if the archive is empty. If there are
     several, return the only one with signed backups."""
-    found = await archive.clusters()
-    if 1 < len(found) <= MAX_CLUSTERS:
-        found = [one for one in found if await _has_keys(archive, one)] or found
-    if len(found) > 1:
-        names = ", ".join(f"{one:x}" for one in found[:_SHOWN])
-        names += f", and {len(found) - _SHOWN} more" if len(found) > _SHOWN else ""
+    clusters = await archive.list_cluster_ids()
+    if 1 < len(clusters) <= MAX_CLUSTERS:
+        clusters = [
+            cluster for cluster in clusters if await _has_trusted_key(archive, cluster)
+        ] or clusters
+    if len(clusters) > 1:
+        names = ", ".join(f"{cluster:x}" for cluster in clusters[:_MAX_CLUSTERS_IN_ERROR])
+        names += (
+            f", and {len(clusters) - _MAX_CLUSTERS_IN_ERROR} more"
+            if len(clusters) > _MAX_CLUSTERS_IN_ERROR
+            else ""
+        )
         raise BackupError(
             f"this archive has backups of several clusters: {names}. Choose one with --cluster-id"
         )
-    return found[0] if found else 0
+    return clusters[0] if clusters else 0
 
 
 # Keys
 
 
-async def vouch(archive: Archive, cluster: int, key: str, by: SigningKey) -> None:
-    """Record in the archive that anyone who trusts the key ``by`` can also trust ``key``."""
-    name = by.vouch(cluster, key)
-    if not await archive.has(name):
-        await archive.write(cluster, name, b"{}")
+async def publish_key_endorsement(
+    archive: Archive, cluster: int, key: str, endorser: SigningKey
+) -> None:
+    """Record in the archive that anyone who trusts the key ``endorser`` can also trust ``key``."""
+    name = endorser.endorse_key(cluster, key)
+    if not await archive.has_object(name):
+        await archive.write_object(cluster, name, b"{}")
 
 
-async def _trusted_keys(archive: Archive, cluster: int, first: str) -> frozenset[str]:
+async def _resolve_trusted_keys(archive: Archive, cluster: int, oldest_key: str) -> frozenset[str]:
     """Return the trusted keys of the archive, and all keys that they vouch for. Without any trusted
-    key, start with ``first``."""
-    trusted = set(archive.keys or filter(None, [first]))
-    more = trusted
-    while more:
+    key, start with ``oldest_key``."""
+    trusted = set(archive.trusted_keys or filter(None, [oldest_key]))
+    new_keys = trusted
+    while new_keys:
         # The list is not kept in memory, because anyone could have made it very long.
-        more = set[str]()
-        async for one in _vouchers(archive, cluster):
-            if one.by in trusted and one.key not in trusted | more and await _is_valid(one):
-                more.add(one.key)
-        trusted |= more
+        new_keys = set[str]()
+        async for endorsement in _iter_key_endorsements(archive, cluster):
+            if (
+                endorsement.endorser in trusted
+                and endorsement.key not in trusted | new_keys
+                and await _verify_key_endorsement(endorsement)
+            ):
+                new_keys.add(endorsement.key)
+        trusted |= new_keys
     return frozenset(trusted)
 
 
-async def _first_key(archive: Archive, cluster: int) -> str:
+async def _find_oldest_signing_key(archive: Archive, cluster: int) -> str:
     """Return the key that has been in the archive the longest; empty if there is none. Each member
     vouches for its own key, and the store records when."""
-    first: Voucher | None = None
-    async for one in _vouchers(archive, cluster):
-        if one.key == one.by and (first is None or one.stored < first.stored):
-            first = one if await _is_valid(one) else first
-    return first.key if first else ""
+    oldest: KeyEndorsement | None = None
+    async for endorsement in _iter_key_endorsements(archive, cluster):
+        if endorsement.key == endorsement.endorser and (
+            oldest is None or endorsement.stored_at < oldest.stored_at
+        ):
+            oldest = endorsement if await _verify_key_endorsement(endorsement) else oldest
+    return oldest.key if oldest else ""
 
 
-async def _has_keys(archive: Archive, cluster: int) -> bool:
+async def _has_trusted_key(archive: Archive, cluster: int) -> bool:
     """Whether the archive has backups of a cluster that are signed with a trusted key."""
-    async for one in _vouchers(archive, cluster):
-        if (not archive.keys or one.by in archive.keys) and await _is_valid(one):
+    async for endorsement in _iter_key_endorsements(archive, cluster):
+        if (
+            not archive.trusted_keys or endorsement.endorser in archive.trusted_keys
+        ) and await _verify_key_endorsement(endorsement):
             return True
     return False
 
 
-async def _vouchers(archive: Archive, cluster: int) -> AsyncIterator[Voucher]:
-    async for page in archive.pages(f"{cluster:016x}/{KEYS}"):
-        for one in page:
-            if voucher := Voucher.read(one.name, one.time):
-                yield voucher
+async def _iter_key_endorsements(archive: Archive, cluster: int) -> AsyncIterator[KeyEndorsement]:
+    async for page in archive.list_object_pages(f"{cluster:016x}/{KEYS_DIRECTORY}"):
+        for info in page:
+            if endorsement := KeyEndorsement.parse(info.name, info.time):
+                yield endorsement
 
 
-async def _is_valid(voucher: Voucher) -> bool:
+async def _verify_key_endorsement(endorsement: KeyEndorsement) -> bool:
     # In a thread, because an attacker may have added thousands.
-    return await asyncio.to_thread(voucher.is_genuine)
+    return await asyncio.to_thread(endorsement.has_valid_signature)

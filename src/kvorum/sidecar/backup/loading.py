@@ -13,136 +13,148 @@ from kvorum.common.log import get_logger
 from kvorum.common.pb import backuppb as pb
 from kvorum.member.snap.bolt_view import BoltView
 from kvorum.sidecar.backup.archive import Archive
-from kvorum.sidecar.backup.assembled import AssembledView
-from kvorum.sidecar.backup.errors import DamagedBackup, NotCovered
-from kvorum.sidecar.backup.increment import Changes
-from kvorum.sidecar.backup.names import Backup, BackupKind
-from kvorum.sidecar.backup.packing import check_room, new_file, pieces
-from kvorum.sidecar.backup.timelines import Chain, Timeline, chain_to
+from kvorum.sidecar.backup.assembled import MergedBackupView
+from kvorum.sidecar.backup.errors import CorruptBackupError, NoMatchingBackupError
+from kvorum.sidecar.backup.increment import IncrementReader
+from kvorum.sidecar.backup.names import BackupKind, BackupObject
+from kvorum.sidecar.backup.packing import (
+    check_free_space,
+    create_private_file,
+    iter_decompressed_chunks,
+)
+from kvorum.sidecar.backup.timelines import RestoreChain, Timeline, find_restore_chain
 
-AT_ONCE: Final = 16
+MAX_CONCURRENT_DOWNLOADS: Final = 16
 """Number of parallel downloads. Most objects are small, so latency dominates."""
-_PART: Final = ".part"
-_ALONE: Final = nullcontext()
+_PARTIAL_SUFFIX: Final = ".part"
+_NO_LOCK: Final = nullcontext()
 
 lg = get_logger()
 
 
-class BackupLoader:
-    """Downloads backups to ``folder``, except those that are already there.
+class BackupDownloader:
+    """Downloads backups to ``directory``, except those that are already there.
 
-    ``loaded`` is called with the size of each object that has arrived. With ``careful``, some disk
+    ``on_downloaded`` is called with the size of each object that has arrived. With ``keep_free_space``, some disk
     space is left free for a member that uses the same disk.
     """
 
     def __init__(
         self,
         archive: Archive,
-        folder: Path,
+        directory: Path,
         *,
-        loaded: Callable[[int], object] = lambda _: None,
-        careful: bool = False,
+        on_downloaded: Callable[[int], object] = lambda _: None,
+        keep_free_space: bool = False,
     ) -> None:
         self._archive = archive
-        self._folder = folder
-        self._loaded = loaded
-        self._careful = careful
-        self.damaged: list[Backup] = []
+        self._directory = directory
+        self._on_downloaded = on_downloaded
+        self._keep_free_space = keep_free_space
+        self.corrupt: list[BackupObject] = []
         """Objects that were missing or did not match their names."""
 
-    def path(self, backup: Backup) -> Path:
+    def local_path(self, backup: BackupObject) -> Path:
         """Return the path of a downloaded backup: changes are stored as they are, a full backup as
         a database."""
-        return self._folder / backup.name.rpartition("/")[2]
+        return self._directory / backup.name.rpartition("/")[2]
 
-    async def changes(self, backup: Backup) -> pb.Increment:
+    async def fetch_increment_metadata(self, backup: BackupObject) -> pb.Increment:
         """Download one object with changes, and return everything except the records. Raises
         BackupError."""
-        await self._load(backup)
-        return await asyncio.to_thread(Changes(self.path(backup), backup).rest)
+        await self._download_and_verify(backup)
+        return await asyncio.to_thread(
+            IncrementReader(self.local_path(backup), backup).read_metadata
+        )
 
-    async def load(self, timeline: Timeline, revision: int) -> Chain:
+    async def download_for_revision(self, timeline: Timeline, revision: int) -> RestoreChain:
         """Download everything that is needed for a revision. If an object is damaged, use an older
         full backup and the changes after it, if possible.
 
         Raises BackupError if that is not possible, or if the archive does not respond.
         """
-        damaged = self.damaged
+        corrupt = self.corrupt
         while True:
             try:
-                chain = chain_to(timeline, revision)
-            except NotCovered as error:
-                if damaged:
-                    more = f" and {len(damaged) - 1} more" if len(damaged) > 1 else ""
-                    what = f"{damaged[0].label}{more}"
-                    why = error if timeline.fulls else "no full backup is intact"
-                    raise NotCovered(f"{why}. Damaged or missing: {what}") from None
+                chain = find_restore_chain(timeline, revision)
+            except NoMatchingBackupError as error:
+                if corrupt:
+                    suffix = f" and {len(corrupt) - 1} more" if len(corrupt) > 1 else ""
+                    names = f"{corrupt[0].display_name}{suffix}"
+                    reason = error if timeline.fulls else "no full backup is intact"
+                    raise NoMatchingBackupError(f"{reason}. Damaged or missing: {names}") from None
                 raise
-            found = await self._load_all(chain)
-            if not found:
+            failed = await self._download_chain(chain)
+            if not failed:
                 return chain
-            damaged += found
-            timeline = timeline.without(found)
+            corrupt += failed
+            timeline = timeline.exclude_backups(failed)
 
-    async def _load_all(self, chain: Chain) -> list[Backup]:
+    async def _download_chain(self, chain: RestoreChain) -> list[BackupObject]:
         """Download the objects, and return the damaged ones."""
-        limit, turn = asyncio.Semaphore(AT_ONCE), asyncio.Lock()
+        semaphore, lock = asyncio.Semaphore(MAX_CONCURRENT_DOWNLOADS), asyncio.Lock()
 
-        async def load(backup: Backup) -> None:
-            async with limit:
-                await self._load(backup, turn)
+        async def download(backup: BackupObject) -> None:
+            async with semaphore:
+                await self._download_and_verify(backup, lock)
 
-        wanted = (chain.full, *chain.changes)
+        backups = (chain.full, *chain.changes)
         # Every download runs to completion, even if others fail. This way, all damaged objects are
         # found at once, and nothing writes to the folder afterwards.
-        results = await asyncio.gather(*map(load, wanted), return_exceptions=True)
-        damaged = []
+        results = await asyncio.gather(*map(download, backups), return_exceptions=True)
+        corrupt = []
         for result in results:
-            if isinstance(result, DamagedBackup):
+            if isinstance(result, CorruptBackupError):
                 lg.warn("a backup is damaged, trying others", error=str(result))
-                damaged.append(result.backup)
+                corrupt.append(result.backup)
             elif result is not None:
                 raise result
-        return damaged
+        return corrupt
 
-    async def _load(self, backup: Backup, turn: AbstractAsyncContextManager[None] = _ALONE) -> None:
-        """Download and verify an object. It is unpacked when its ``turn`` comes, so that memory use
+    async def _download_and_verify(
+        self, backup: BackupObject, lock: AbstractAsyncContextManager[None] = _NO_LOCK
+    ) -> None:
+        """Download and verify an object. It is unpacked when its ``lock`` comes, so that memory use
         does not depend on the number of parallel downloads."""
-        path = self.path(backup)
+        path = self.local_path(backup)
         if path.exists():
             return
-        part = path.with_name(path.name + _PART)
-        await self._archive.load(backup, part)
-        check = self._unpack if backup.kind is BackupKind.FULL else _check
-        async with turn:
-            await asyncio.to_thread(check, part, backup)
+        partial_path = path.with_name(path.name + _PARTIAL_SUFFIX)
+        await self._archive.download(backup, partial_path)
+        verify = (
+            self._decompress_in_place if backup.kind is BackupKind.FULL else _verify_increment_file
+        )
+        async with lock:
+            await asyncio.to_thread(verify, partial_path, backup)
         # A file gets its final name only after it was verified, so an interrupted restore can
         # continue with the files that it has.
-        part.replace(path)
-        self._loaded(backup.size)
+        partial_path.replace(path)
+        self._on_downloaded(backup.size)
 
-    def _unpack(self, path: Path, backup: Backup) -> None:
+    def _decompress_in_place(self, path: Path, backup: BackupObject) -> None:
         """Replace a compressed file with its content."""
-        unpacked = path.with_name(f"{path.name}.db")
+        decompressed = path.with_name(f"{path.name}.db")
         try:
-            with new_file(unpacked) as file:
-                for piece in pieces(path):
-                    if self._careful:
-                        check_room(file)
-                    file.write(piece)
+            with create_private_file(decompressed) as file:
+                for chunk in iter_decompressed_chunks(path):
+                    if self._keep_free_space:
+                        check_free_space(file)
+                    file.write(chunk)
         except ValueError as error:
-            raise DamagedBackup(backup, str(error)) from None
-        unpacked.replace(path)
+            raise CorruptBackupError(backup, str(error)) from None
+        decompressed.replace(path)
 
     @contextmanager
-    def opened(self, chain: Chain, revision: int, prefix: bytes = b"") -> Iterator[AssembledView]:
+    def open_merged_view(
+        self, chain: RestoreChain, revision: int, prefix: bytes = b""
+    ) -> Iterator[MergedBackupView]:
         """Open the downloaded backups as one database. Raises BoltError."""
-        changes = [Changes(self.path(one), one) for one in chain.changes]
-        with BoltFile(self.path(chain.full)) as file:
+        changes = [IncrementReader(self.local_path(backup), backup) for backup in chain.changes]
+        with BoltFile(self.local_path(chain.full)) as file:
             full = BoltView(file)
-            yield AssembledView(full, chain.full.last, changes, revision=revision, prefix=prefix)
+            yield MergedBackupView(full, chain.full.last, changes, revision=revision, prefix=prefix)
 
 
-def _check(path: Path, backup: Backup) -> None:
+def _verify_increment_file(path: Path, backup: BackupObject) -> None:
     """Raises DamagedBackup if the content of a file does not match its name."""
-    Changes(path, backup).rest()
+    IncrementReader(path, backup).read_metadata()

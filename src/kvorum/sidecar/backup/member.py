@@ -11,293 +11,325 @@ from typing import Any, Final, NamedTuple
 
 from kvorum.common.errors import EtcdError
 from kvorum.common.pb import backuppb as pb
-from kvorum.common.types import Item, LeaseID
+from kvorum.common.types import KeyValuePair, LeaseID
 from kvorum.member.backend import Bucket, ReadView
-from kvorum.member.ipc.observed import REFUSED, LeaseNews, Observed
+from kvorum.member.ipc.observed import OUTCOME_REJECTED, ActivityReport, LeaseEvent
 from kvorum.member.lease.records import decode_record
 from kvorum.member.mvcc.hash import KeyValueHash
-from kvorum.member.mvcc.kv import lease_of
+from kvorum.member.mvcc.kv import decode_lease_id
 from kvorum.member.mvcc.reading import StoreReader
-from kvorum.member.mvcc.revision import SCHEDULED, before, follows, main_of, rev_key
-from kvorum.member.snap.bolt_export import BoltExport
+from kvorum.member.mvcc.revision import (
+    SCHEDULED_COMPACT_KEY,
+    encode_rev_key,
+    is_valid_next_revision,
+    main_revision,
+    rev_lower_bound,
+)
+from kvorum.member.snap.bolt_export import BoltExporter
 from kvorum.sidecar.backup.errors import BackupError
-from kvorum.sidecar.backup.increment import UNKNOWN_TTL, Taken, checksum
-from kvorum.sidecar.backup.packing import packed
-from kvorum.sidecar.backup.taking import Missed, TimelineEnd
-from kvorum.sidecar.insight.known import Known
-from kvorum.sidecar.insight.writers import Writers
+from kvorum.sidecar.backup.increment import FALLBACK_TTL_SECONDS, ChangeBatch, compute_revision_crc
+from kvorum.sidecar.backup.packing import open_compressed_writer
+from kvorum.sidecar.backup.taking import HistoryGapError, TimelineEnd
+from kvorum.sidecar.insight.known import SidecarContext
+from kvorum.sidecar.insight.writers import RevisionAuthorTracker
 
-PRESSING: Final = 8 << 20
+FLUSH_THRESHOLD_BYTES: Final = 8 << 20
 """Once this many bytes of changes are pending, they are backed up immediately instead of at the
 next interval."""
-PIECE: Final = 8 << 20
+READ_BATCH_BYTES: Final = 8 << 20
 """Bytes of changes to read from the database at a time."""
-_USERS: Final = (Bucket.AUTH, Bucket.AUTH_USERS, Bucket.AUTH_ROLES)
+_AUTH_BUCKETS: Final = (Bucket.AUTH, Bucket.AUTH_USERS, Bucket.AUTH_ROLES)
 
 
-class MemberSource:
+class MemberBackupSource:
     """Provides the changes of a member. The owner passes on the server's reports, which have what
     is not in the database."""
 
-    def __init__(self, known: Known, writers: Writers) -> None:
-        self.pressing = asyncio.Event()
-        self.cluster = known.cluster
-        self._known = known
+    def __init__(self, context: SidecarContext, writers: RevisionAuthorTracker) -> None:
+        self.flush_needed = asyncio.Event()
+        self.cluster = context.cluster_id
+        self._context = context
         self._writers = writers
-        self._number = 0
-        self._put = self._taken = 0
+        self._report_number = 0
+        self._put_bytes = self._put_bytes_at_take = 0
         """Bytes that were put, up to the last report and up to the last changes."""
-        self._after = self._mark = 0
-        self._kept = 0
+        self._last_revision = self._revision_crc = 0
+        self._saved_revision = 0
         """Changes up to this revision are in files."""
-        self._moved = asyncio.Event()
-        self._forget(0)
+        self._progress = asyncio.Event()
+        self._reset_lease_and_auth_tracking(0)
 
-    def _forget(self, revision: int) -> None:
+    def _reset_lease_and_auth_tracking(self, revision: int) -> None:
         """Include all leases and users in the next changes, because they may have changed
         unobserved until this revision."""
-        self._leases: list[LeaseNews] = []
-        self._has_caught_up = self._are_leases_known = False
+        self._lease_events: list[LeaseEvent] = []
+        self._has_caught_up = self._has_saved_all_leases = False
         self._users_at = revision
-        self.pressing.clear()
+        self.flush_needed.clear()
 
-    def observe(self, report: Observed) -> None:
-        if not report.is_complete or report.number != self._number + 1:
-            self._forget(report.revision)
-        self._number, self._put = report.number, report.put_bytes
-        if not self._after:
+    def on_server_report(self, report: ActivityReport) -> None:
+        if not report.is_complete or report.sequence != self._report_number + 1:
+            self._reset_lease_and_auth_tracking(report.revision)
+        self._report_number, self._put_bytes = report.sequence, report.put_bytes
+        if not self._last_revision:
             return  # another member takes the backups
-        self._leases += report.leases
-        for news in report.news:
-            if news.kind.startswith("auth_") and news.outcome != REFUSED:
-                self._users_at = self._users_at or news.revision
+        self._lease_events += report.leases
+        for event in report.events:
+            if event.kind.startswith("auth_") and event.outcome != OUTCOME_REJECTED:
+                self._users_at = self._users_at or event.revision
                 # Users are backed up as they are when changes are taken, so that should happen
                 # soon.
-                self.pressing.set()
-        if self._put - self._taken >= PRESSING:
-            self.pressing.set()
+                self.flush_needed.set()
+        if self._put_bytes - self._put_bytes_at_take >= FLUSH_THRESHOLD_BYTES:
+            self.flush_needed.set()
 
-    async def until_kept(self, revision: int) -> None:
+    async def wait_until_saved(self, revision: int) -> None:
         """Wait until all changes up to a revision are in files. A compaction is about to delete
         them."""
-        while 0 < self._kept < revision:
-            self.pressing.set()
-            self._moved.clear()
-            await self._moved.wait()
+        while 0 < self._saved_revision < revision:
+            self.flush_needed.set()
+            self._progress.clear()
+            await self._progress.wait()
 
     # The source
 
-    async def follow(self, end: TimelineEnd | None) -> None:
-        self.rest()
+    async def start_collecting(self, end: TimelineEnd | None) -> None:
+        self.stop_collecting()
         # Otherwise, a member that is not up to date would conclude that the archive has a different
         # history.
-        why = await self._ask("fresh")
-        if why:
-            raise BackupError(f"this member cannot reach a majority of the cluster: {why}")
-        store = await self._known.files.refresh()
+        reason = await self._call_server("fresh")
+        if reason:
+            raise BackupError(f"this member cannot reach a majority of the cluster: {reason}")
+        store = await self._context.files.refresh()
         after = int(store.rev) if end is None else end.revision
-        self._forget(int(store.rev))
+        self._reset_lease_and_auth_tracking(int(store.rev))
         if end is not None:
             if end.revision > store.rev:
-                raise Missed(
+                raise HistoryGapError(
                     f"the backups reach revision {end.revision}, but the cluster is only at"
                     f" {store.rev} because it was restored from a backup"
                 )
-            if _mark_of(store, after) != end.mark:
-                await self._check_compaction(after)
-                raise Missed(f"revision {after} in the cluster differs from the one in the backups")
-        self._mark = _mark_of(store, after)
-        self._after = self._kept = after
+            if _read_revision_crc(store, after) != end.revision_crc:
+                await self._check_not_compacted(after)
+                raise HistoryGapError(
+                    f"revision {after} in the cluster differs from the one in the backups"
+                )
+        self._revision_crc = _read_revision_crc(store, after)
+        self._last_revision = self._saved_revision = after
 
-    async def _ask(self, name: str, *arguments: Any) -> Any:
+    async def _call_server(self, name: str, *arguments: Any) -> Any:
         try:
-            return await self._known.server.ask(name, *arguments)
+            return await self._context.server.request(name, *arguments)
         except EtcdError as error:
             raise BackupError(
                 f"this member cannot reach a majority of the cluster: {error}"
             ) from None
 
-    async def _check_compaction(self, after: int) -> None:
+    async def _check_not_compacted(self, after: int) -> None:
         """Raises Missed if a revision later than ``after`` may have been deleted."""
-        compacted = await self._ask("compacted")
+        compacted = await self._call_server("compacted")
         if compacted > after:
-            raise Missed(
+            raise HistoryGapError(
                 f"revisions {after + 1} to {compacted} were compacted before they were backed up"
             )
 
-    def rest(self) -> None:
-        self._after = self._kept = 0
-        self._moved.set()
-        self._forget(0)
+    def stop_collecting(self) -> None:
+        self._last_revision = self._saved_revision = 0
+        self._progress.set()
+        self._reset_lease_and_auth_tracking(0)
 
-    async def take(self) -> Taken:
+    async def take_changes(self) -> ChangeBatch:
         # The caller writes changes to a file before it takes the next ones.
-        after = self._kept = self._after
-        self._moved.set()
-        self.pressing.clear()
-        self._taken = self._put
+        after = self._saved_revision = self._last_revision
+        self._progress.set()
+        self.flush_needed.clear()
+        self._put_bytes_at_take = self._put_bytes
         users_at, self._users_at = self._users_at, 0
-        files = self._known.files
+        files = self._context.files
         await files.refresh()
-        until = int(files.committed)
-        with files.view() as view:
+        until = int(files.committed_revision)
+        with files.open_view() as view:
             # In this order, there is a report of everything in the view, and nothing was deleted
             # from it.
-            await self._ask("report")
-            await self._check_compaction(after)
-            found = await asyncio.to_thread(_read, view, after, until)
-        known = [one for one in self._leases if one.revision <= found.last]
-        self._leases = self._leases[len(known) :]
-        leases = [pb.LeaseChange(revision=one.revision, id=one.id, ttl=one.ttl) for one in known]
+            await self._call_server("report")
+            await self._check_not_compacted(after)
+            batch = await asyncio.to_thread(_read_record_batch, view, after, until)
+        lease_events = [event for event in self._lease_events if event.revision <= batch.last]
+        self._lease_events = self._lease_events[len(lease_events) :]
+        leases = [
+            pb.LeaseChange(revision=event.revision, id=event.id, ttl=event.ttl)
+            for event in lease_events
+        ]
         leases_at = 0
         # All leases that follow are reported.
-        more, self._has_caught_up = found.more or not self._has_caught_up, not found.more
-        if more:
+        has_more, self._has_caught_up = (
+            batch.has_more or not self._has_caught_up,
+            not batch.has_more,
+        )
+        if has_more:
             # What has happened to other leases may be unknown, but each key needs its lease.
-            leases = found.held + leases
+            leases = batch.attached_leases + leases
             self._users_at, users_at = users_at, 0
-        elif not self._are_leases_known:
-            self._are_leases_known, leases_at = True, found.last
-            leases = found.leases + leases
-        self._after, self._mark = found.last, found.mark or self._mark
-        return Taken(
+        elif not self._has_saved_all_leases:
+            self._has_saved_all_leases, leases_at = True, batch.last
+            leases = batch.leases + leases
+        self._last_revision, self._revision_crc = (
+            batch.last,
+            batch.revision_crc or self._revision_crc,
+        )
+        return ChangeBatch(
             after,
-            found.last,
-            self._mark,
-            [found.items],
-            await self._writings(after, found.last),
+            batch.last,
+            self._revision_crc,
+            [batch.items],
+            await self._list_write_times_and_users(after, batch.last),
             leases,
             leases_at,
-            found.users if users_at else (),
+            batch.users if users_at else (),
             users_at,
-            more=more,
+            has_more=has_more,
         )
 
-    async def _writings(self, after: int, last: int) -> list[pb.Writing]:
-        found: list[pb.Writing] = []
-        for runs in self._writers.runs(after + 1, last):
-            found += [
+    async def _list_write_times_and_users(self, after: int, last: int) -> list[pb.Writing]:
+        writes: list[pb.Writing] = []
+        for runs in self._writers.iter_author_runs(after + 1, last):
+            writes += [
                 pb.Writing(revision=revision, time=time or 0, user=user or "")
                 for revision, time, user in runs
             ]
             await asyncio.sleep(0)
-        return found
+        return writes
 
-    async def save(self, target: Path) -> int:
-        files = self._known.files
+    async def save_full_backup(self, target: Path) -> int:
+        files = self._context.files
         await files.refresh()
-        revision = int(files.committed)
-        with files.view() as view:
-            await asyncio.to_thread(_save, view, revision, target)
+        revision = int(files.committed_revision)
+        with files.open_view() as view:
+            await asyncio.to_thread(_write_full_backup, view, revision, target)
         return revision
 
-    async def hash(self, revision: int) -> KeyValueHash:
+    async def fetch_majority_hash(self, revision: int) -> KeyValueHash:
         try:
-            hashes = await self._known.server.ask("hashes", revision)
+            hashes = await self._context.server.request("hashes", revision)
         except EtcdError as error:
             raise BackupError(f"there is no hash to compare with: {error}") from None
-        own, *others = (KeyValueHash(*one) for one in hashes)
+        local, *others = (KeyValueHash(*fields) for fields in hashes)
         # A hash leaves out compacted revisions, and members compact at different times.
-        comparable = [own, *(one for one in others if one.compact_rev == own.compact_rev)]
+        comparable = [
+            local,
+            *(kv_hash for kv_hash in others if kv_hash.compact_rev == local.compact_rev),
+        ]
         # In a tie, this member's hash wins, because it comes first.
-        return own._replace(hash=Counter(one.hash for one in comparable).most_common(1)[0][0])
+        return local._replace(
+            hash=Counter(kv_hash.hash for kv_hash in comparable).most_common(1)[0][0]
+        )
 
 
-class _Found(NamedTuple):
-    """Some records, and the ``mark`` of their ``last`` revision. There may be ``more``. ``held``
+class _RecordBatch(NamedTuple):
+    """Some records, and the ``revision_crc`` of their ``last`` revision. There may be ``has_more``. ``attached_leases``
     has the leases of their keys, ``leases`` all leases, and ``users`` all users and roles."""
 
-    items: list[Item]
+    items: list[KeyValuePair]
     last: int
-    more: bool
-    mark: int
-    held: list[pb.LeaseChange]
+    has_more: bool
+    revision_crc: int
+    attached_leases: list[pb.LeaseChange]
     leases: list[pb.LeaseChange]
     users: list[pb.SmallBucket]
 
 
-def _read(view: ReadView, after: int, until: int) -> _Found:
-    items = _records(view, after, until)
-    last = main_of(items[-1][0]) if items else until
-    first = next((item for item in items if main_of(item[0]) == last), None)
+def _read_record_batch(view: ReadView, after: int, until: int) -> _RecordBatch:
+    items = _read_key_records(view, after, until)
+    last = main_revision(items[-1][0]) if items else until
+    first = next((item for item in items if main_revision(item[0]) == last), None)
     records = [decode_record(value) for _, value in view.items(Bucket.LEASE)]
-    ttls = {id: ttl for id, ttl, _ in records}
-    held = _held(items).items()
-    return _Found(
+    ttls = {lease_id: ttl for lease_id, ttl, _ in records}
+    attached = _find_attached_leases(items).items()
+    return _RecordBatch(
         items,
         last,
         last < until,
-        checksum(*first) if first else 0,
+        compute_revision_crc(*first) if first else 0,
         [
-            pb.LeaseChange(revision=revision, id=id, ttl=ttls.get(LeaseID(id), UNKNOWN_TTL))
-            for id, revision in held
+            pb.LeaseChange(
+                revision=revision,
+                id=lease_id,
+                ttl=ttls.get(LeaseID(lease_id), FALLBACK_TTL_SECONDS),
+            )
+            for lease_id, revision in attached
         ],
-        [pb.LeaseChange(revision=last, id=id, ttl=ttl) for id, ttl in ttls.items()],
-        _users(view),
+        [pb.LeaseChange(revision=last, id=lease_id, ttl=ttl) for lease_id, ttl in ttls.items()],
+        _read_auth_buckets(view),
     )
 
 
-def _mark_of(store: StoreReader, revision: int) -> int:
+def _read_revision_crc(store: StoreReader, revision: int) -> int:
     """Return the checksum of a revision, or 0 if nothing is left of it."""
-    for found, _, record, _ in store.history(revision, revision):
-        return checksum(found, record)
+    for key, _, record, _ in store.history(revision, revision):
+        return compute_revision_crc(key, record)
     return 0
 
 
-def _save(view: ReadView, revision: int, target: Path) -> None:
+def _write_full_backup(view: ReadView, revision: int, target: Path) -> None:
     """Write a full backup, which is complete up to ``revision``."""
-    scheduled = view.get(Bucket.META, SCHEDULED)
+    scheduled = view.get(Bucket.META, SCHEDULED_COMPACT_KEY)
     # A compaction removes what was overwritten or deleted up to its revision. If that is later than
     # ``revision``, the file no longer shows the state at ``revision``.
-    if scheduled and main_of(scheduled) > revision:
+    if scheduled and main_revision(scheduled) > revision:
         raise BackupError("a compaction started at the same time")
     digest = hashlib.sha256()
-    with packed(target) as file:
-        for piece in BoltExport(view, nap=lambda: None).pieces():
-            digest.update(piece)
-            file.write(piece)
+    with open_compressed_writer(target) as file:
+        for chunk in BoltExporter(view, yield_gil=lambda: None).iter_chunks():
+            digest.update(chunk)
+            file.write(chunk)
         # etcd's snapshots end with the SHA-256 of the database, and its tools refuse files without
         # it.
         file.write(digest.digest())
 
 
-def _records(view: ReadView, after: int, until: int) -> list[Item]:
-    """Return records after a revision, up to ``until``: complete revisions only, and about `PIECE`
+def _read_key_records(view: ReadView, after: int, until: int) -> list[KeyValuePair]:
+    """Return records after a revision, up to ``until``: complete revisions only, and about `READ_BATCH_BYTES`
     bytes. Raises BackupError if the database has lost some of them."""
-    found: list[Item] = []
+    records: list[KeyValuePair] = []
     size = 0
-    previous: bytes = rev_key(after)
-    compacted = main_of(view.get(Bucket.META, SCHEDULED) or b"")
-    for chunk in view.chunks(Bucket.KEY, 1000, before(after + 1), before(until + 1)):
+    previous: bytes = encode_rev_key(after)
+    compacted = main_revision(view.get(Bucket.META, SCHEDULED_COMPACT_KEY) or b"")
+    for chunk in view.chunks(
+        Bucket.KEY, 1000, rev_lower_bound(after + 1), rev_lower_bound(until + 1)
+    ):
         for rev, _ in chunk:
-            if not follows(previous, rev, compacted):
-                raise BackupError(f"the database lacks records before revision {main_of(rev)}")
+            if not is_valid_next_revision(previous, rev, compacted):
+                raise BackupError(
+                    f"the database lacks records before revision {main_revision(rev)}"
+                )
             previous = rev
-        found += chunk
+        records += chunk
         size += sum(len(record) for _, record in chunk)
-        end = bisect_left(found, before(main_of(found[-1][0])), key=lambda item: item[0])
+        end = bisect_left(
+            records, rev_lower_bound(main_revision(records[-1][0])), key=lambda item: item[0]
+        )
         # The last revision may be incomplete. If it is the only one, read on.
-        if size >= PIECE and end:
-            return found[:end]
-    if max(main_of(previous), compacted, 1) < until:
+        if size >= READ_BATCH_BYTES and end:
+            return records[:end]
+    if max(main_revision(previous), compacted, 1) < until:
         raise BackupError(f"the database lacks the records of revision {until}")
-    return found
+    return records
 
 
-def _held(items: list[Item]) -> dict[int, int]:
+def _find_attached_leases(items: list[KeyValuePair]) -> dict[int, int]:
     """Return the leases attached to the keys, each with the first revision that uses it."""
-    found: dict[int, int] = {}
+    leases: dict[int, int] = {}
     for revision, record in items:
-        if lease := lease_of(record):
-            found.setdefault(lease, main_of(revision))
-    return found
+        if lease := decode_lease_id(record):
+            leases.setdefault(lease, main_revision(revision))
+    return leases
 
 
-def _users(view: ReadView) -> list[pb.SmallBucket]:
+def _read_auth_buckets(view: ReadView) -> list[pb.SmallBucket]:
     """Return the buckets of users and roles."""
-    found = []
-    for name in _USERS:
+    buckets = []
+    for name in _AUTH_BUCKETS:
         items = list(view.items(name))
         keys, values = [key for key, _ in items], [value for _, value in items]
-        found.append(pb.SmallBucket(name=name, keys=keys, values=values))
-    return found
+        buckets.append(pb.SmallBucket(name=name, keys=keys, values=values))
+    return buckets

@@ -10,21 +10,21 @@ from enum import Enum
 from math import ceil
 from typing import Final, NamedTuple
 
-ENCRYPTED: Final = ".age"
-DIGEST: Final = 32
+ENCRYPTED_SUFFIX: Final = ".age"
+DIGEST_LENGTH: Final = 32
 """Length of the digest in an object's name."""
-SIGNER: Final = 16
+SIGNER_LENGTH: Final = 16
 """Number of hexadecimal digits of the signing key in an object's name."""
-SIGNATURE: Final = 86
+SIGNATURE_LENGTH: Final = 86
 """Length of a signature in a name."""
 _MAX_REVISION: Final = (1 << 62) - 1
 """The highest revision allowed in a name. Calculations with higher ones would overflow 64 bits."""
-_TIME: Final = r"(?:19|2\d)\d{6}T\d{6}Z"
-_CHANCE: Final = r"[0-9a-f]{8}"
-_NAME: Final = re.compile(
-    rf"([0-9a-f]{{16}})/({_TIME}-{_CHANCE})/"
-    rf"(?:(full|tests|damaged)/|changes/(\d{{20}})-)(\d{{20}})-(?:([0-9a-f]{{8}})-)?({_TIME})-{_CHANCE}"
-    rf"-([0-9a-f]{{8}})(?:-([\w-]{{{DIGEST}}})-([0-9a-f]{{{SIGNER}}})-[\w-]{{{SIGNATURE}}})?"
+_TIMESTAMP: Final = r"(?:19|2\d)\d{6}T\d{6}Z"
+_NONCE: Final = r"[0-9a-f]{8}"
+_NAME_PATTERN: Final = re.compile(
+    rf"([0-9a-f]{{16}})/({_TIMESTAMP}-{_NONCE})/"
+    rf"(?:(full|tests|damaged)/|changes/(\d{{20}})-)(\d{{20}})-(?:([0-9a-f]{{8}})-)?({_TIMESTAMP})-{_NONCE}"
+    rf"-([0-9a-f]{{8}})(?:-([\w-]{{{DIGEST_LENGTH}}})-([0-9a-f]{{{SIGNER_LENGTH}}})-[\w-]{{{SIGNATURE_LENGTH}}})?"
     r"\.(?:db\.zst|pb\.zst|json)(?:\.age)?",
     re.ASCII,
 )
@@ -36,18 +36,18 @@ class BackupKind(Enum):
     FULL = "full"
     CHANGES = "changes"
     TEST = "tests"
-    DAMAGE = "damaged"
+    CORRUPTION_MARKER = "damaged"
 
 
-class Backup(NamedTuple):
+class BackupObject(NamedTuple):
     """An object in an archive.
 
     Everything up to revision ``last`` was written by ``time``, in seconds since 1970. Changes start
-    after revision ``after``. ``mark`` is the checksum of their last revision, and ``crc`` that of
+    after revision ``after``. ``revision_crc`` is the checksum of their last revision, and ``crc`` that of
     the object as it is stored. Signed objects also have a ``digest``, and ``signer`` is the start
     of the public key. ``is_signed`` is set once the signature was verified with a trusted key.
 
-    A note about a damaged object has its ``last`` and ``time``, and its ``crc`` as ``mark``.
+    A note about a damaged object has its ``last`` and ``time``, and its ``crc`` as ``revision_crc``.
     """
 
     cluster: int
@@ -56,7 +56,7 @@ class Backup(NamedTuple):
     last: int
     time: int
     after: int = 0
-    mark: int = 0
+    revision_crc: int = 0
     crc: int = 0
     name: str = ""
     size: int = 0
@@ -65,46 +65,48 @@ class Backup(NamedTuple):
     is_signed: bool = False
 
     @property
-    def label(self) -> str:
+    def display_name(self) -> str:
         """The name without its signature, which is enough to find the object."""
         return self.name.partition(f"-{self.digest}")[0] if self.digest else self.name
 
-    def named(self) -> Backup:
+    def with_new_name(self) -> BackupObject:
         """Return the backup with a new, unique name. It is not signed yet."""
-        place = f"{self.cluster:016x}/{self.timeline}/{self.kind.value}"
-        end = f"{stamp(self.time)}-{secrets.token_hex(4)}-{self.crc:08x}"
+        prefix = f"{self.cluster:016x}/{self.timeline}/{self.kind.value}"
+        tail = f"{format_compact_timestamp(self.time)}-{secrets.token_hex(4)}-{self.crc:08x}"
         if self.digest:
-            end += f"-{self.digest}"
+            tail += f"-{self.digest}"
         if self.kind is BackupKind.CHANGES:
-            name = f"{place}/{self.after:020d}-{self.last:020d}-{self.mark:08x}-{end}.pb.zst"
-        elif self.kind is BackupKind.DAMAGE:
-            name = f"{place}/{self.last:020d}-{self.mark:08x}-{end}.json"
+            name = (
+                f"{prefix}/{self.after:020d}-{self.last:020d}-{self.revision_crc:08x}-{tail}.pb.zst"
+            )
+        elif self.kind is BackupKind.CORRUPTION_MARKER:
+            name = f"{prefix}/{self.last:020d}-{self.revision_crc:08x}-{tail}.json"
         else:
             suffix = "db.zst" if self.kind is BackupKind.FULL else "json"
-            name = f"{place}/{self.last:020d}-{end}.{suffix}"
+            name = f"{prefix}/{self.last:020d}-{tail}.{suffix}"
         return self._replace(name=name)
 
 
-def read_name(name: str, size: int = 0) -> Backup | None:
+def parse_object_name(name: str, size: int = 0) -> BackupObject | None:
     """Parse the name of an object. Return None if it does not have the form of a backup's name."""
-    match = _NAME.fullmatch(name)
+    match = _NAME_PATTERN.fullmatch(name)
     if match is None:
         return None
-    cluster, timeline, kind, after, last, mark, time, crc, digest, signer = match.groups()
+    cluster, timeline, kind, after, last, revision_crc, time, crc, digest, signer = match.groups()
     try:
-        written = int(datetime.fromisoformat(time).timestamp())
+        timestamp = int(datetime.fromisoformat(time).timestamp())
     except ValueError:
         return None
     if not int(after or 0) <= int(last) <= _MAX_REVISION:
         return None
-    return Backup(
+    return BackupObject(
         int(cluster, 16),
         timeline,
         BackupKind(kind or "changes"),
         int(last),
-        written,
+        timestamp,
         int(after or 0),
-        int(mark or "0", 16),
+        int(revision_crc or "0", 16),
         int(crc, 16),
         name,
         size,
@@ -113,17 +115,17 @@ def read_name(name: str, size: int = 0) -> Backup | None:
     )
 
 
-def new_timeline(time: float) -> str:
+def generate_timeline_name(time: float) -> str:
     """Return a name for a timeline that starts now. Timelines sort by name."""
-    return f"{stamp(time)}-{secrets.token_hex(4)}"
+    return f"{format_compact_timestamp(time)}-{secrets.token_hex(4)}"
 
 
-def stamp(time: float) -> str:
+def format_compact_timestamp(time: float) -> str:
     """Format a time for a name. Fractions of a second are rounded up, so that everything written
     before the actual time was also written before the time in the name."""
     return f"{datetime.fromtimestamp(ceil(time), UTC):%Y%m%dT%H%M%SZ}"
 
 
-def shown(time: float) -> str:
+def format_time(time: float) -> str:
     """Format a time for people, in a form that the commands also accept."""
     return f"{datetime.fromtimestamp(time, UTC):%Y-%m-%d %H:%M:%S}"

@@ -17,136 +17,162 @@ from threading import Event
 from typing import Final
 
 from kvorum.common.bolt.errors import BoltError
-from kvorum.common.helpers import NETWORK_PATIENCE, HelperHangs, run
+from kvorum.common.helpers import (
+    NETWORK_STALL_TIMEOUT_SECONDS,
+    WorkerStalledError,
+    run_worker_process,
+)
 from kvorum.common.log import get_logger
-from kvorum.member.mvcc.at_rest import hash_at
+from kvorum.member.mvcc.at_rest import hash_at_revision
 from kvorum.member.mvcc.hash import KeyValueHash
 from kvorum.sidecar.backup.archive import Archive
-from kvorum.sidecar.backup.errors import ArchiveError, BackupError, FailedTest, NotCovered
-from kvorum.sidecar.backup.listing import look
-from kvorum.sidecar.backup.loading import BackupLoader
-from kvorum.sidecar.backup.names import Backup, BackupKind
-from kvorum.sidecar.backup.timelines import Timeline, chain_to, timelines
+from kvorum.sidecar.backup.errors import (
+    ArchiveError,
+    BackupError,
+    NoMatchingBackupError,
+    VerificationError,
+)
+from kvorum.sidecar.backup.listing import list_backups
+from kvorum.sidecar.backup.loading import BackupDownloader
+from kvorum.sidecar.backup.names import BackupKind, BackupObject
+from kvorum.sidecar.backup.timelines import Timeline, find_restore_chain, group_into_timelines
 
 NICENESS: Final = 15
 """Lowest priority, because nothing waits for the result."""
-SILENT: Final = 3
+EXIT_ARCHIVE_ERROR: Final = 3
 """The exit code if the archive has failed, rather than a backup."""
-FAILED: Final = 4
+EXIT_CORRUPT: Final = 4
 """The exit code if objects are damaged."""
 
 lg = get_logger()
 
 
-async def read_back(
-    archive: Archive, timeline: Timeline, expected: KeyValueHash, folder: Path
+async def verify_in_subprocess(
+    archive: Archive, timeline: Timeline, expected: KeyValueHash, directory: Path
 ) -> None:
     """Read everything that is needed for a revision. Raises BackupError if it cannot be read, or
     differs from the cluster's data."""
     # A thread would compete with the member's event loop for the interpreter.
     stopped = Event()
-    place = (archive.url, ",".join(archive.keys), f"{timeline.cluster:x}", timeline.name)
-    reading = asyncio.create_task(
+    location = (archive.url, ",".join(archive.trusted_keys), f"{timeline.cluster:x}", timeline.name)
+    task = asyncio.create_task(
         asyncio.to_thread(
             partial(
-                run,
+                run_worker_process,
                 __name__,
-                *place,
+                *location,
                 str(expected.rev),
                 str(expected.compact_rev),
-                str(folder),
-                stopping=stopped.is_set,
-                patience=NETWORK_PATIENCE,
+                str(directory),
+                should_stop=stopped.is_set,
+                stall_timeout=NETWORK_STALL_TIMEOUT_SECONDS,
             )
         )
     )
     try:
-        done = await asyncio.shield(reading)
-    except HelperHangs as error:
+        result = await asyncio.shield(task)
+    except WorkerStalledError as error:
         raise ArchiveError(str(error)) from None
     finally:
         # If this was cancelled, the process is still running and writing to the folder.
         stopped.set()
-        await asyncio.wait([reading])
-        await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)
-    if done.code == FAILED:
-        names = set(done.output.decode().split())
-        raise FailedTest(done.reason, [one for one in timeline.all if one.name in names])
-    if done.code:
-        kind = ArchiveError if done.code == SILENT else BackupError
-        raise kind(done.reason)
-    check(int(done.output), timeline, expected)
+        await asyncio.wait([task])
+        await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
+    if result.code == EXIT_CORRUPT:
+        names = set(result.output.decode().split())
+        raise VerificationError(
+            result.reason, [backup for backup in timeline.data_backups if backup.name in names]
+        )
+    if result.code:
+        error_type = ArchiveError if result.code == EXIT_ARCHIVE_ERROR else BackupError
+        raise error_type(result.reason)
+    check_hash_matches_cluster(int(result.output), timeline, expected)
 
 
-def check(found: int, timeline: Timeline, expected: KeyValueHash) -> None:
+def check_hash_matches_cluster(actual: int, timeline: Timeline, expected: KeyValueHash) -> None:
     """Raises FailedTest if the hash of a backup differs from the cluster's. Any object could be
     the cause, so this blames the full backup, which the others depend on."""
-    if found != expected.hash:
-        raise FailedTest(
+    if actual != expected.hash:
+        raise VerificationError(
             f"the backup differs from the cluster at revision {expected.rev}: its hash is"
-            f" {found}, not {expected.hash}",
-            [chain_to(timeline, expected.rev).full],
+            f" {actual}, not {expected.hash}",
+            [find_restore_chain(timeline, expected.rev).full],
         )
 
 
-async def hash_of(loader: BackupLoader, timeline: Timeline, revision: int, compact_rev: int) -> int:
+async def download_and_hash(
+    downloader: BackupDownloader, timeline: Timeline, revision: int, compact_rev: int
+) -> int:
     """Download everything up to a revision, and return its hash. Raises BackupError, which is
     FailedTest if an object is damaged, even if an older backup can replace it."""
     try:
-        chain = await loader.load(timeline, revision)
-    except NotCovered as error:
-        raise FailedTest(str(error), loader.damaged) from None
-    if loader.damaged:
-        names = ", ".join(one.label for one in loader.damaged)
-        raise FailedTest(f"damaged or missing: {names}", loader.damaged)
+        chain = await downloader.download_for_revision(timeline, revision)
+    except NoMatchingBackupError as error:
+        raise VerificationError(str(error), downloader.corrupt) from None
+    if downloader.corrupt:
+        names = ", ".join(backup.display_name for backup in downloader.corrupt)
+        raise VerificationError(f"damaged or missing: {names}", downloader.corrupt)
     try:
-        with loader.opened(chain, revision) as view:
-            return hash_at(view, revision, compact_rev).hash
+        with downloader.open_merged_view(chain, revision) as view:
+            return hash_at_revision(view, revision, compact_rev).hash
     except BoltError as error:
-        raise FailedTest(str(error), [chain.full]) from None
+        raise VerificationError(str(error), [chain.full]) from None
 
 
-async def note_damage(archive: Archive, timeline: Timeline, failure: FailedTest) -> None:
+async def write_corruption_markers(
+    archive: Archive, timeline: Timeline, failure: VerificationError
+) -> None:
     """Record in the archive which objects have failed a test, so that no listing offers them. If
     the archive refuses, only log that: the damage is the more important error."""
-    known = timeline.damaged
+    already_marked = timeline.corrupt_backups
     try:
-        for one in failure.backups:
-            if one not in known:
-                kind = BackupKind.DAMAGE
-                note = Backup(one.cluster, one.timeline, kind, one.last, one.time, mark=one.crc)
-                await archive.note(note, {"size": one.size})
+        for backup in failure.backups:
+            if backup not in already_marked:
+                kind = BackupKind.CORRUPTION_MARKER
+                marker = BackupObject(
+                    backup.cluster,
+                    backup.timeline,
+                    kind,
+                    backup.last,
+                    backup.time,
+                    revision_crc=backup.crc,
+                )
+                await archive.write_json_marker(marker, {"size": backup.size})
     except ArchiveError as error:
         lg.warn("cannot record that a backup is damaged", error=str(error))
 
 
-async def note_test(
-    archive: Archive, timeline: Timeline, expected: KeyValueHash, began: float
+async def write_verification_marker(
+    archive: Archive, timeline: Timeline, expected: KeyValueHash, started_at: float
 ) -> None:
     """Record in the archive that everything up to a revision was read back."""
     kind, last = BackupKind.TEST, int(expected.rev)
-    done = Backup(timeline.cluster, timeline.name, kind, last, ceil(began))
-    await archive.note(done, {"hash": expected.hash, "compacted": expected.compact_rev})
+    marker = BackupObject(timeline.cluster, timeline.name, kind, last, ceil(started_at))
+    await archive.write_json_marker(
+        marker, {"hash": expected.hash, "compacted": expected.compact_rev}
+    )
 
 
-async def main(url: str, keys: str, cluster: str, *rest: str) -> int:
+async def main(url: str, keys: str, cluster: str, *args: str) -> int:
     os.nice(NICENESS)
-    timeline, folder = rest[0], Path(rest[3])
-    revision, compact_rev = int(rest[1]), int(rest[2])
-    await asyncio.to_thread(folder.mkdir, mode=0o700, exist_ok=True)
+    timeline_name, directory = args[0], Path(args[3])
+    revision, compact_rev = int(args[1]), int(args[2])
+    await asyncio.to_thread(directory.mkdir, mode=0o700, exist_ok=True)
     try:
         archive = Archive(url, signed_by=keys.split(","))
-        found = timelines((await look(archive, int(cluster, 16), limit=0)).signed)
-        [line] = [line for line in found if line.name == timeline]
-        loader = BackupLoader(archive, folder, careful=True)
-        sys.stdout.write(str(await hash_of(loader, line, revision, compact_rev)))
-    except FailedTest as error:
+        all_timelines = group_into_timelines(
+            (await list_backups(archive, int(cluster, 16), limit=0)).signed
+        )
+        [timeline] = [timeline for timeline in all_timelines if timeline.name == timeline_name]
+        downloader = BackupDownloader(archive, directory, keep_free_space=True)
+        sys.stdout.write(str(await download_and_hash(downloader, timeline, revision, compact_rev)))
+    except VerificationError as error:
         sys.stderr.write(str(error))
-        sys.stdout.write("\n".join(one.name for one in error.backups))
-        return FAILED
+        sys.stdout.write("\n".join(backup.name for backup in error.backups))
+        return EXIT_CORRUPT
     except BackupError as error:
         sys.stderr.write(str(error))
-        return SILENT if isinstance(error, ArchiveError) else 1
+        return EXIT_ARCHIVE_ERROR if isinstance(error, ArchiveError) else 1
     return 0
 
 

@@ -9,205 +9,233 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvorum.common.config import ConfigError, ServerConfig
-from kvorum.common.masking import without_secrets
+from kvorum.common.masking import redact_text
 from kvorum.common.pb import insightpb as pb
-from kvorum.member.ipc.observed import Observed, Status
+from kvorum.member.ipc.observed import ActivityReport, ServerStatus
 from kvorum.sidecar.backup.archive import Archive
-from kvorum.sidecar.backup.contents import contents_of
+from kvorum.sidecar.backup.contents import summarize_timelines
 from kvorum.sidecar.backup.errors import BackupError
-from kvorum.sidecar.backup.keeping import read_rules
-from kvorum.sidecar.backup.listing import look, vouch
-from kvorum.sidecar.backup.member import MemberSource
+from kvorum.sidecar.backup.keeping import parse_retention_policy
+from kvorum.sidecar.backup.listing import list_backups, publish_key_endorsement
+from kvorum.sidecar.backup.member import MemberBackupSource
 from kvorum.sidecar.backup.names import BackupKind
-from kvorum.sidecar.backup.signing import SigningKey, is_key
-from kvorum.sidecar.backup.taking import EVERY, MAX_OLD, BackupPlan, Backups
-from kvorum.sidecar.insight.events import BACKUPS, SOUND, WARNING, Noted
-from kvorum.sidecar.insight.insight import Insight
+from kvorum.sidecar.backup.signing import SigningKey, is_public_key
+from kvorum.sidecar.backup.taking import (
+    MAX_UNSIGNED_LISTED,
+    POLL_INTERVAL_SECONDS,
+    BackupSchedule,
+    BackupScheduler,
+)
+from kvorum.sidecar.insight.events import KIND_BACKUPS, SEVERITY_OK, SEVERITY_WARNING, EventRecord
+from kvorum.sidecar.insight.insight import InsightService
 
-FOLDER: Final = "backup"
+SPOOL_DIRECTORY: Final = "backup"
 """Name of the directory, inside the data directory, for files that wait to be uploaded."""
-FRESH: Final = 10.0
+LISTING_CACHE_SECONDS: Final = 10.0
 """Seconds to cache the list of backups, so that many viewers do not cause many listings."""
 # Ranks of members: the one with the lowest rank takes the backups.
-FOLLOWER, LEADER, FAILING, UNABLE = range(4)
-_WISHES: Final = {
+RANK_FOLLOWER, RANK_LEADER, RANK_FAILING, RANK_INELIGIBLE = range(4)
+_KINDS_BY_REQUEST: Final = {
     pb.BackupsRequest.FULL: BackupKind.FULL,
     pb.BackupsRequest.TEST: BackupKind.TEST,
 }
 
 
-class BackupSetup(NamedTuple):
+class BackupConfig(NamedTuple):
     """Where and when to take backups."""
 
     archive: Archive
-    plan: BackupPlan
+    schedule: BackupSchedule
 
     @classmethod
-    def read(cls, config: ServerConfig) -> BackupSetup:
+    def from_server_config(cls, config: ServerConfig) -> BackupConfig:
         """Return the settings of a member. Raises ConfigError if they are invalid."""
         try:
-            keep = read_rules(config.backup_keep)
+            retention = parse_retention_policy(config.backup_keep)
         except ValueError as error:
             raise ConfigError(f"--backup-keep: {error}") from None
         try:
-            archive = Archive(config.backup_to, recipient=config.backup_recipient, make=True)
+            archive = Archive(config.backup_to, recipient=config.backup_recipient, create=True)
         except BackupError as error:
             raise ConfigError(f"--backup-to: {error}") from None
         try:
             if config.backup_signing_key:
-                archive.signer = SigningKey.read(Path(config.backup_signing_key))
+                archive.signer = SigningKey.load(Path(config.backup_signing_key))
         except BackupError as error:
             raise ConfigError(f"--backup-signing-key: {error}") from None
         return cls(
-            archive, BackupPlan(config.backup_full, keep, tested=not config.backup_recipient)
+            archive,
+            BackupSchedule(config.backup_full, retention, verify=not config.backup_recipient),
         )
 
 
-class MemberBackups:
+class MemberBackupService:
     """Takes backups until the sidecar ends."""
 
-    def __init__(self, insight: Insight) -> None:
+    def __init__(self, insight: InsightService) -> None:
         self._insight = insight
-        self._known = insight.known
-        self._config = config = insight.known.config
-        self._archive, self._plan = BackupSetup.read(config)
-        self._unix_time = insight.known.unix_time
-        self._source = MemberSource(insight.known, insight.writers)
-        self._backups = Backups(
+        self._context = insight.context
+        self._config = config = insight.context.config
+        self._archive, self._schedule = BackupConfig.from_server_config(config)
+        self._unix_time = insight.context.unix_time
+        self._source = MemberBackupSource(insight.context, insight.authors)
+        self._scheduler = BackupScheduler(
             self._source,
             self._archive,
-            self._plan,
-            folder=Path(config.data_dir) / FOLDER,
+            self._schedule,
+            directory=Path(config.data_dir) / SPOOL_DIRECTORY,
             unix_time=self._unix_time,
-            is_ours=self._is_ours,
-            tell=self._tell,
+            should_take_backups=self._should_take_backups,
+            on_event=self._record_event,
         )
-        self._asked, self._listed = -EVERY, -FRESH
-        self._contents: Sequence[pb.BackupTimeline] = ()
-        self._listed_damage = ""
-        self._is_our_turn = False
-        self._known_keys = set[str]()
-        self._told = pb.BackupReport()
-        self._shown: tuple[Any, ...] = ()
+        self._polled_at, self._listed_at = -POLL_INTERVAL_SECONDS, -LISTING_CACHE_SECONDS
+        self._cached_timelines: Sequence[pb.BackupTimeline] = ()
+        self._corruption_at_listing = ""
+        self._is_elected = False
+        self._endorsed_keys = set[str]()
+        self._active_member_report = pb.BackupReport()
+        self._last_metrics: tuple[Any, ...] = ()
 
     async def run(self) -> None:
-        await self._backups.run()
+        await self._scheduler.run()
 
-    def observe(self, report: Observed) -> None:
-        self._source.observe(report)
-        metrics = self._metrics()
-        if metrics != self._shown:
-            self._shown = metrics
-            self._known.server.tell("backup metrics", *metrics)
+    def on_server_report(self, report: ActivityReport) -> None:
+        self._source.on_server_report(report)
+        metrics = self._collect_metrics()
+        if metrics != self._last_metrics:
+            self._last_metrics = metrics
+            self._context.server.notify("backup metrics", *metrics)
 
-    async def until_kept(self, revision: int) -> None:
+    async def wait_until_saved(self, revision: int) -> None:
         """Wait until the changes up to a revision are in files, if this member takes the
         backups."""
-        if self._backups.is_taking:
-            await self._source.until_kept(revision)
+        if self._scheduler.is_active:
+            await self._source.wait_until_saved(revision)
 
-    async def _is_ours(self) -> bool:
+    async def _should_take_backups(self) -> bool:
         """Whether this member should take the backups. A follower is preferred to the leader, and
         the member that already takes them to others of the same rank. It continues until its
         successor has started. So some changes may be stored twice, but none are lost if the archive
         is not responding at that time."""
-        now = self._known.loop.time()
-        # During heavy writing, this is called more often than every `EVERY` seconds. Do not ask the
+        now = self._context.loop.time()
+        # During heavy writing, this is called more often than every `POLL_INTERVAL_SECONDS` seconds. Do not ask the
         # other members each time.
-        if now - self._asked >= EVERY - 1:
-            self._asked = now
-            asked = pb.BackupsRequest(local=True)
-            others = await self._insight.others.ask("Backups", asked, pb.BackupsResponse)
-            own = self.report(await self._known.status())
-            reports = [own]
-            for heard in others:
-                reports += heard.answer.reports if heard.answer is not None else ()
-            self._told = next((one for one in reports if one.taking), self._told)
-            if not own.taking:
+        if now - self._polled_at >= POLL_INTERVAL_SECONDS - 1:
+            self._polled_at = now
+            request = pb.BackupsRequest(local=True)
+            results = await self._insight.peers.query_all_peers(
+                "Backups", request, pb.BackupsResponse
+            )
+            local = self.build_report(await self._context.fetch_status())
+            reports = [local]
+            for result in results:
+                reports += result.response.reports if result.response is not None else ()
+            self._active_member_report = next(
+                (report for report in reports if report.taking), self._active_member_report
+            )
+            if not local.taking:
                 # If the member that takes the backups is lost, its successor must know that the
                 # newest backup is damaged.
-                self._backups.state.damage = self._told.damage
-            await self._vouch({report.signing_key for report in reports})
-            if own.taking:
+                self._scheduler.state.corruption = self._active_member_report.damage
+            await self._endorse_peer_keys({report.signing_key for report in reports})
+            if local.taking:
                 reports = [report for report in reports if report.taking]
-            first = min(reports, key=lambda one: (one.rank, not one.taking, one.member))
-            self._is_our_turn = first is own and own.rank != UNABLE
-        return self._is_our_turn
+            best = min(reports, key=lambda report: (report.rank, not report.taking, report.member))
+            self._is_elected = best is local and local.rank != RANK_INELIGIBLE
+        return self._is_elected
 
-    async def _vouch(self, keys: set[str]) -> None:
+    async def _endorse_peer_keys(self, keys: set[str]) -> None:
         """Vouch for the keys of the other members, so that the key of any member is enough to
         verify all backups."""
-        cluster, signer = self._known.cluster, self._archive.signer
+        cluster, signer = self._context.cluster_id, self._archive.signer
         assert signer is not None, "backups are not running"
         # If the archive does not respond, the next call tries again.
         with suppress(BackupError):
-            for key in filter(is_key, keys - self._known_keys):
-                await vouch(self._archive, cluster, key, signer)
-                self._known_keys.add(key)
+            for key in filter(is_public_key, keys - self._endorsed_keys):
+                await publish_key_endorsement(self._archive, cluster, key, signer)
+                self._endorsed_keys.add(key)
 
-    def _rank(self, status: Status) -> int:
-        if not status.leader or self._known.find(self._known.member).is_learner:
-            return UNABLE
-        if not self._backups.is_taking and self._backups.state.errors:
-            return FAILING  # other members may be able to reach the archive
-        return LEADER if status.is_leader else FOLLOWER
+    def _compute_candidate_rank(self, status: ServerStatus) -> int:
+        if not status.leader or self._context.get_member(self._context.member_id).is_learner:
+            return RANK_INELIGIBLE
+        if not self._scheduler.is_active and self._scheduler.state.errors:
+            return RANK_FAILING  # other members may be able to reach the archive
+        return RANK_LEADER if status.is_leader else RANK_FOLLOWER
 
-    def _tell(self, text: str, is_bad: bool) -> None:
+    def _record_event(self, text: str, is_warning: bool) -> None:
         name, now = self._config.name, self._unix_time()
-        severity = WARNING if is_bad else SOUND
-        event = Noted(now, text, f"backup {name} {now}", kind=BACKUPS, severity=severity)
-        self._insight.events.note(event)
+        severity = SEVERITY_WARNING if is_warning else SEVERITY_OK
+        event = EventRecord(now, text, f"backup {name} {now}", kind=KIND_BACKUPS, severity=severity)
+        self._insight.events.record(event)
 
     # For metrics
 
-    def _metrics(self) -> tuple[dict[str, float], dict[str, float]]:
-        state = self._backups.state
+    def _collect_metrics(self) -> tuple[dict[str, float], dict[str, float]]:
+        state = self._scheduler.state
         # Anyone can read the metrics, but only root may see the location of the backups.
-        waiting = {self._config.backup_to.partition(":")[0]: float(state.waiting)}
-        times = {"changes": state.newest, "full": state.full, "test": state.tested}
+        pending = {self._config.backup_to.partition(":")[0]: float(state.pending_bytes)}
+        times = {
+            "changes": state.complete_until,
+            "full": state.last_full_at,
+            "test": state.last_verified_at,
+        }
         # Only the member that takes the backups reports their times. The others have outdated
         # values, which would cause false alarms.
-        return waiting, {of: time for of, time in times.items() if time and self._backups.is_taking}
+        return pending, {
+            kind: time for kind, time in times.items() if time and self._scheduler.is_active
+        }
 
     # For requests
 
-    def report(self, status: Status) -> pb.BackupReport:
-        state, backups, signer = self._backups.state, self._backups, self._archive.signer
+    def build_report(self, status: ServerStatus) -> pb.BackupReport:
+        state, scheduler, signer = self._scheduler.state, self._scheduler, self._archive.signer
         report = pb.BackupReport(
-            member=self._known.member,
+            member=self._context.member_id,
             name=self._config.name,
-            archive=without_secrets(self._config.backup_to),
-            taking=backups.is_taking,
-            rank=self._rank(status),
-            waiting=state.waiting,
-            errors=[f"{what}: {why}" for what, why in state.errors.items()],
-            encrypted=not self._plan.tested,
-            damage=state.damage,
-            signing_key=signer.public if signer else "",
+            archive=redact_text(self._config.backup_to),
+            taking=scheduler.is_active,
+            rank=self._compute_candidate_rank(status),
+            waiting=state.pending_bytes,
+            errors=[f"{operation}: {reason}" for operation, reason in state.errors.items()],
+            encrypted=not self._schedule.verify,
+            damage=state.corruption,
+            signing_key=signer.public_key if signer else "",
         )
         # The member that takes the backups may be down, so use what it last reported.
-        times = [self._told.newest, self._told.full, self._told.tested]
-        if backups.is_taking:
-            times = [round(time * 1000) for time in (state.newest, state.full, state.tested)]
+        times = [
+            self._active_member_report.newest,
+            self._active_member_report.full,
+            self._active_member_report.tested,
+        ]
+        if scheduler.is_active:
+            times = [
+                round(time * 1000)
+                for time in (state.complete_until, state.last_full_at, state.last_verified_at)
+            ]
         for name, time in zip(("newest", "full", "tested"), times, strict=True):
             if time:
                 setattr(report, name, time)
         return report
 
-    def want(self, wish: int) -> None:
-        kind = _WISHES.get(wish)  # type: ignore[call-overload]
+    def trigger(self, action: int) -> None:
+        kind = _KINDS_BY_REQUEST.get(action)  # type: ignore[call-overload]
         if kind is not None:
-            self._backups.want(kind)
+            self._scheduler.trigger_now(kind)
 
-    async def contents(self) -> pb.BackupsResponse:
-        cluster, now = self._known.cluster, self._known.loop.time()
+    async def list_archive(self) -> pb.BackupsResponse:
+        cluster, now = self._context.cluster_id, self._context.loop.time()
         # A list from before a test would offer what the test has found to be damaged.
-        damage = self._backups.state.damage
-        if now >= self._listed + FRESH or damage != self._listed_damage:
+        corruption = self._scheduler.state.corruption
+        if (
+            now >= self._listed_at + LISTING_CACHE_SECONDS
+            or corruption != self._corruption_at_listing
+        ):
             try:
-                listing = await look(self._archive, cluster, limit=MAX_OLD)
+                listing = await list_backups(self._archive, cluster, limit=MAX_UNSIGNED_LISTED)
             except BackupError as error:
                 return pb.BackupsResponse(unlisted=str(error))
-            self._contents = await asyncio.to_thread(contents_of, listing, self._unix_time())
-            self._listed, self._listed_damage = now, damage
-        return pb.BackupsResponse(timelines=self._contents)
+            self._cached_timelines = await asyncio.to_thread(
+                summarize_timelines, listing, self._unix_time()
+            )
+            self._listed_at, self._corruption_at_listing = now, corruption
+        return pb.BackupsResponse(timelines=self._cached_timelines)

@@ -28,35 +28,36 @@ from cryptography.hazmat.primitives.serialization import (
 
 from kvorum.common.directories import durable_rename
 from kvorum.sidecar.backup.errors import BackupError
-from kvorum.sidecar.backup.names import SIGNATURE, SIGNER, Backup
-from kvorum.sidecar.backup.packing import new_file
+from kvorum.sidecar.backup.names import SIGNATURE_LENGTH, SIGNER_LENGTH, BackupObject
+from kvorum.sidecar.backup.packing import create_private_file
 
-KEYS: Final = "keys"
+KEYS_DIRECTORY: Final = "keys"
 """Name of the folder for vouchers."""
-_PURPOSE: Final = b"kvorum backup "
+_DOMAIN_PREFIX: Final = b"kvorum backup "
 """Prefix of every signed text, so that signatures made for other purposes are not valid here."""
-_DIGEST: Final = 24
+_DIGEST_BYTES: Final = 24
 """Bytes of the SHA-256 to use in names, because some file systems allow only 255 characters."""
-_KEY: Final = re.compile(r"[0-9a-f]{64}", re.ASCII)
-_VOUCHER: Final = re.compile(
-    rf"[0-9a-f]{{16}}/{KEYS}/([0-9a-f]{{64}})-([0-9a-f]{{64}})-[\w-]{{{SIGNATURE}}}", re.ASCII
+_PUBLIC_KEY_PATTERN: Final = re.compile(r"[0-9a-f]{64}", re.ASCII)
+_ENDORSEMENT_PATTERN: Final = re.compile(
+    rf"[0-9a-f]{{16}}/{KEYS_DIRECTORY}/([0-9a-f]{{64}})-([0-9a-f]{{64}})-[\w-]{{{SIGNATURE_LENGTH}}}",
+    re.ASCII,
 )
 
 
-def is_key(text: str) -> bool:
+def is_public_key(text: str) -> bool:
     """Whether a text has the form of a public key."""
-    return _KEY.fullmatch(text) is not None
+    return _PUBLIC_KEY_PATTERN.fullmatch(text) is not None
 
 
 class SigningKey:
-    """An Ed25519 key pair. ``public`` is the public key in hexadecimal."""
+    """An Ed25519 key pair. ``public_key`` is the public key in hexadecimal."""
 
     def __init__(self, key: Ed25519PrivateKey) -> None:
         self._key = key
-        self.public = key.public_key().public_bytes_raw().hex()
+        self.public_key = key.public_key().public_bytes_raw().hex()
 
     @classmethod
-    def read(cls, path: Path) -> SigningKey:
+    def load(cls, path: Path) -> SigningKey:
         """Read a private key file, as written by ``openssl genpkey -algorithm ed25519``. Raises
         BackupError."""
         try:
@@ -75,81 +76,85 @@ class SigningKey:
         return cls(key)
 
     @classmethod
-    def open(cls, path: Path) -> SigningKey:
+    def load_or_create(cls, path: Path) -> SigningKey:
         """Read a private key file, or create it with a new key if it does not exist. Raises
         BackupError."""
         if not path.exists():
             key = Ed25519PrivateKey.generate()
-            part = path.with_name(f"{path.name}.part")
-            with new_file(part) as file:
+            temp_path = path.with_name(f"{path.name}.part")
+            with create_private_file(temp_path) as file:
                 file.write(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
-            durable_rename(part, path)
-        return cls.read(path)
+            durable_rename(temp_path, path)
+        return cls.load(path)
 
-    def sign(self, backup: Backup) -> Backup:
+    def sign_backup(self, backup: BackupObject) -> BackupObject:
         """Add a signature to the name of a backup, which must already have a digest."""
-        stem, dot, ending = backup.name.partition(".")
-        signer = self.public[:SIGNER]
-        signature = self._sign(f"{stem}-{signer}{dot}{ending}")
-        name = f"{stem}-{signer}-{signature}{dot}{ending}"
+        stem, dot, extension = backup.name.partition(".")
+        signer = self.public_key[:SIGNER_LENGTH]
+        signature = self._sign_text(f"{stem}-{signer}{dot}{extension}")
+        name = f"{stem}-{signer}-{signature}{dot}{extension}"
         return backup._replace(name=name, signer=signer, is_signed=True)
 
-    def vouch(self, cluster: int, key: str) -> str:
+    def endorse_key(self, cluster: int, key: str) -> str:
         """Return the name of a voucher, which means that anyone who trusts this key can also trust
         ``key``."""
-        text = f"{cluster:016x}/{KEYS}/{key}-{self.public}"
-        return f"{text}-{self._sign(text)}"
+        text = f"{cluster:016x}/{KEYS_DIRECTORY}/{key}-{self.public_key}"
+        return f"{text}-{self._sign_text(text)}"
 
-    def _sign(self, text: str) -> str:
-        return _encoded(self._key.sign(_PURPOSE + text.encode()))
+    def _sign_text(self, text: str) -> str:
+        return _encode_base64url(self._key.sign(_DOMAIN_PREFIX + text.encode()))
 
 
-def digest_of(content: hashlib._Hash) -> str:
+def encode_digest(hasher: hashlib._Hash) -> str:
     """Return a SHA-256 in the form that is used in names."""
-    return _encoded(content.digest()[:_DIGEST])
+    return _encode_base64url(hasher.digest()[:_DIGEST_BYTES])
 
 
-def is_genuine(backup: Backup, key: str) -> bool:
+def is_signed_by(backup: BackupObject, key: str) -> bool:
     """Whether an object was signed with this key, and still has the same name."""
-    stem, dot, ending = backup.name.partition(".")
-    return _is_signed(f"{stem[: -SIGNATURE - 1]}{dot}{ending}", stem[-SIGNATURE:], key)
+    stem, dot, extension = backup.name.partition(".")
+    return _verify_signature(
+        f"{stem[: -SIGNATURE_LENGTH - 1]}{dot}{extension}", stem[-SIGNATURE_LENGTH:], key
+    )
 
 
-class Voucher(NamedTuple):
-    """A statement by the key ``by`` that ``key`` can be trusted. The store has had it since
-    ``stored``, in seconds since 1970. Check `is_genuine` before you use it."""
+class KeyEndorsement(NamedTuple):
+    """A statement by the key ``endorser`` that ``key`` can be trusted. The store has had it since
+    ``stored_at``, in seconds since 1970. Check `has_valid_signature` before you use it."""
 
     name: str
     key: str
-    by: str
-    stored: float
+    endorser: str
+    stored_at: float
 
     @classmethod
-    def read(cls, name: str, stored: float) -> Voucher | None:
-        match = _VOUCHER.fullmatch(name)
-        return None if match is None else cls(name, match[1], match[2], stored)
+    def parse(cls, name: str, stored_at: float) -> KeyEndorsement | None:
+        match = _ENDORSEMENT_PATTERN.fullmatch(name)
+        return None if match is None else cls(name, match[1], match[2], stored_at)
 
-    def is_genuine(self) -> bool:
-        return _is_signed(self.name[: -SIGNATURE - 1], self.name[-SIGNATURE:], self.by)
+    def has_valid_signature(self) -> bool:
+        return _verify_signature(
+            self.name[: -SIGNATURE_LENGTH - 1], self.name[-SIGNATURE_LENGTH:], self.endorser
+        )
 
 
-def _is_signed(text: str, signature: str, key: str) -> bool:
+def _verify_signature(text: str, signature: str, key: str) -> bool:
     data = urlsafe_b64decode(f"{signature}==")
     # The last base64 character has unused bits. If they could vary, an attacker could give other
     # content a second valid name for the same object.
-    if _encoded(data) != signature:
+    if _encode_base64url(data) != signature:
         return False
     try:
-        _public(key).verify(data, _PURPOSE + text.encode())
+        _parse_public_key(key).verify(data, _DOMAIN_PREFIX + text.encode())
     except (InvalidSignature, ValueError):
         return False
     return True
 
 
 @lru_cache(maxsize=16)
-def _public(key: str) -> Ed25519PublicKey:
+def _parse_public_key(key: str) -> Ed25519PublicKey:
     return Ed25519PublicKey.from_public_bytes(bytes.fromhex(key))
 
 
-def _encoded(data: bytes) -> str:
+def _encode_base64url(data: bytes) -> str:
     return urlsafe_b64encode(data).decode().rstrip("=")

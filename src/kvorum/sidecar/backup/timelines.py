@@ -7,29 +7,29 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from kvorum.sidecar.backup.errors import BackupError, NotCovered
-from kvorum.sidecar.backup.names import Backup, BackupKind, shown
+from kvorum.sidecar.backup.errors import BackupError, NoMatchingBackupError
+from kvorum.sidecar.backup.names import BackupKind, BackupObject, format_time
 
-SIDE_BY_SIDE: Final = 600
+MAX_OVERLAP_SECONDS: Final = 600
 """Seconds for which two timelines of one cluster may overlap. Members that start at the same time
 each start a timeline, and soon agree on one."""
 
 
-AHEAD: Final = 3600
+MAX_FUTURE_SKEW_SECONDS: Final = 3600
 """Maximum seconds that a backup may be dated ahead of this machine's clock, because clocks
 differ."""
 
 
-class Chain(NamedTuple):
+class RestoreChain(NamedTuple):
     """A full backup, and the changes after it in order."""
 
-    full: Backup
-    changes: tuple[Backup, ...]
+    full: BackupObject
+    changes: tuple[BackupObject, ...]
 
     @property
-    def last(self) -> int:
+    def last_revision(self) -> int:
         """The newest revision in the chain."""
-        return max(one.last for one in (self.full, *self.changes))
+        return max(backup.last for backup in (self.full, *self.changes))
 
 
 class Timeline(NamedTuple):
@@ -37,190 +37,214 @@ class Timeline(NamedTuple):
 
     cluster: int
     name: str
-    fulls: tuple[Backup, ...]
-    changes: tuple[Backup, ...]
-    tests: tuple[Backup, ...]
-    notes: tuple[Backup, ...] = ()
+    fulls: tuple[BackupObject, ...]
+    changes: tuple[BackupObject, ...]
+    tests: tuple[BackupObject, ...]
+    corruption_markers: tuple[BackupObject, ...] = ()
     """Notes about objects that have failed a test."""
 
     @property
-    def damaged(self) -> frozenset[Backup]:
+    def corrupt_backups(self) -> frozenset[BackupObject]:
         """The objects that have failed a test."""
-        noted = {(one.last, one.time, one.mark) for one in self.notes}
-        return frozenset(one for one in self.all if (one.last, one.time, one.crc) in noted)
+        marked = {
+            (marker.last, marker.time, marker.revision_crc) for marker in self.corruption_markers
+        }
+        return frozenset(
+            backup
+            for backup in self.data_backups
+            if (backup.last, backup.time, backup.crc) in marked
+        )
 
     @property
-    def all(self) -> tuple[Backup, ...]:
+    def data_backups(self) -> tuple[BackupObject, ...]:
         """All objects with data."""
         return (*self.fulls, *self.changes)
 
     @property
-    def begun(self) -> int:
-        return min(one.time for one in self.all)
+    def start_time(self) -> int:
+        return min(backup.time for backup in self.data_backups)
 
     @property
-    def ended(self) -> int:
+    def end_time(self) -> int:
         """The time up to which the timeline is complete."""
-        return max(one.time for one in self.all)
+        return max(backup.time for backup in self.data_backups)
 
     @property
-    def last(self) -> int:
+    def last_revision(self) -> int:
         """The newest revision in the timeline."""
-        return max(one.last for one in self.all)
+        return max(backup.last for backup in self.data_backups)
 
-    def without(self, damaged: Collection[Backup]) -> Timeline:
+    def exclude_backups(self, excluded: Collection[BackupObject]) -> Timeline:
         return self._replace(
-            fulls=tuple(one for one in self.fulls if one not in damaged),
-            changes=tuple(one for one in self.changes if one not in damaged),
+            fulls=tuple(backup for backup in self.fulls if backup not in excluded),
+            changes=tuple(backup for backup in self.changes if backup not in excluded),
         )
 
 
-def timelines(backups: Iterable[Backup], cluster: int = 0) -> list[Timeline]:
+def group_into_timelines(backups: Iterable[BackupObject], cluster: int = 0) -> list[Timeline]:
     """Return the timelines of a cluster. The one with the newest backup comes last. ``cluster`` is
     optional if there is only one.
 
     Raises BackupError if there are several clusters and ``cluster`` is not given.
     """
-    found: defaultdict[tuple[int, str], list[Backup]] = defaultdict(list)
+    groups: defaultdict[tuple[int, str], list[BackupObject]] = defaultdict(list)
     for backup in backups:
         if cluster in (0, backup.cluster):
-            found[backup.cluster, backup.timeline].append(backup)
-    clusters = sorted({of for of, _ in found})
+            groups[backup.cluster, backup.timeline].append(backup)
+    clusters = sorted({cluster_id for cluster_id, _ in groups})
     if len(clusters) > 1:
-        names = ", ".join(f"{one:x}" for one in clusters)
+        names = ", ".join(f"{cluster_id:x}" for cluster_id in clusters)
         raise BackupError(
             f"this archive has backups of several clusters: {names}. Choose one with --cluster-id"
         )
-    return _sorted(_timeline(*key, backups) for key, backups in found.items())
+    return _sort_timelines(_build_timeline(*key, backups) for key, backups in groups.items())
 
 
-def _sorted(found: Iterable[Timeline]) -> list[Timeline]:
+def _sort_timelines(timelines: Iterable[Timeline]) -> list[Timeline]:
     # Members that start at the same time each start a timeline. Only one of them is continued.
-    return sorted((line for line in found if line.all), key=lambda one: (one.ended, one.name))
+    return sorted(
+        (timeline for timeline in timelines if timeline.data_backups),
+        key=lambda timeline: (timeline.end_time, timeline.name),
+    )
 
 
-def present(found: Iterable[Timeline], now: float) -> list[Timeline]:
+def exclude_future_backups(timelines: Iterable[Timeline], now: float) -> list[Timeline]:
     """Leave out backups that are dated in the future.
 
     Either a clock was wrong, or someone wants them to be taken for the newest backups.
     """
 
-    def written(backups: Sequence[Backup]) -> tuple[Backup, ...]:
-        return tuple(one for one in backups if one.time <= now + AHEAD)
+    def drop_future(backups: Sequence[BackupObject]) -> tuple[BackupObject, ...]:
+        return tuple(backup for backup in backups if backup.time <= now + MAX_FUTURE_SKEW_SECONDS)
 
-    return _sorted(
-        line._replace(
-            fulls=written(line.fulls), changes=written(line.changes), tests=written(line.tests)
+    return _sort_timelines(
+        timeline._replace(
+            fulls=drop_future(timeline.fulls),
+            changes=drop_future(timeline.changes),
+            tests=drop_future(timeline.tests),
         )
-        for line in found
+        for timeline in timelines
     )
 
 
-def twins(found: Sequence[Timeline], since: float = 0.0) -> str:
+def detect_cluster_id_conflict(timelines: Sequence[Timeline], since: float = 0.0) -> str:
     """Return a description of the problem if two clusters with the same id wrote to this archive
     after ``since``; otherwise, return an empty text. Clusters have the same id if their peer URLs
     and tokens are the same, for example in two separate networks."""
     longest: Timeline | None = None  # the longest of those that started earlier
-    for line in sorted(found, key=lambda one: (one.begun, one.name)):
+    for timeline in sorted(timelines, key=lambda timeline: (timeline.start_time, timeline.name)):
         if longest is None:
-            longest = line
+            longest = timeline
             continue
-        begun, ended = line.begun, min(longest.ended, line.ended)
-        if ended > max(begun + SIDE_BY_SIDE, since):
+        start, end = timeline.start_time, min(longest.end_time, timeline.end_time)
+        if end > max(start + MAX_OVERLAP_SECONDS, since):
             return (
-                f"two clusters with the id {line.cluster:x} wrote to this archive from"
-                f" {shown(begun)} to {shown(ended)} UTC, in the timelines {longest.name} and"
-                f" {line.name}"
+                f"two clusters with the id {timeline.cluster:x} wrote to this archive from"
+                f" {format_time(start)} to {format_time(end)} UTC, in the timelines {longest.name} and"
+                f" {timeline.name}"
             )
-        longest = max(longest, line, key=lambda one: one.ended)
+        longest = max(longest, timeline, key=lambda timeline: timeline.end_time)
     return ""
 
 
-def _timeline(cluster: int, name: str, backups: list[Backup]) -> Timeline:
+def _build_timeline(cluster: int, name: str, backups: list[BackupObject]) -> Timeline:
     # Changes without a new revision follow those that end at the same revision.
-    backups.sort(key=lambda one: (one.last, one.after, one.time))
-    fulls, changes, tests, notes = (
-        tuple(one for one in backups if one.kind is kind)
-        for kind in (BackupKind.FULL, BackupKind.CHANGES, BackupKind.TEST, BackupKind.DAMAGE)
+    backups.sort(key=lambda backup: (backup.last, backup.after, backup.time))
+    fulls, changes, tests, markers = (
+        tuple(backup for backup in backups if backup.kind is kind)
+        for kind in (
+            BackupKind.FULL,
+            BackupKind.CHANGES,
+            BackupKind.TEST,
+            BackupKind.CORRUPTION_MARKER,
+        )
     )
-    return Timeline(cluster, name, fulls, changes, tests, notes)
+    return Timeline(cluster, name, fulls, changes, tests, markers)
 
 
-def chain_to(timeline: Timeline, wanted: int) -> Chain:
+def find_restore_chain(timeline: Timeline, revision: int) -> RestoreChain:
     """Return the objects that are needed for a revision.
 
     Newer full backups are tried first, because they need fewer changes.
 
     Raises NotCovered if no full backup is followed by all changes up to the revision.
     """
-    reached = 0
+    last_covered = 0
     for full in reversed(timeline.fulls):
-        if full.last <= wanted:
-            chain = Chain(full, tuple(following(full, timeline.changes, wanted)))
-            if chain.last >= wanted:
+        if full.last <= revision:
+            chain = RestoreChain(
+                full, tuple(iter_contiguous_increments(full, timeline.changes, revision))
+            )
+            if chain.last_revision >= revision:
                 return chain
-            reached = max(reached, chain.last)
+            last_covered = max(last_covered, chain.last_revision)
     if not timeline.fulls:
-        raise NotCovered("there is no full backup yet")
-    if not reached:
+        raise NoMatchingBackupError("there is no full backup yet")
+    if not last_covered:
         first = timeline.fulls[0].last
-        raise NotCovered(
-            f"revision {wanted} is older than the first full backup, which has revision {first}"
+        raise NoMatchingBackupError(
+            f"revision {revision} is older than the first full backup, which has revision {first}"
         )
-    later = [one.last for one in timeline.fulls if one.last > reached]
-    then = f", and continue at {min(later)}" if later else ""
-    raise NotCovered(
-        f"revision {wanted} is not in the backups: they end at revision {reached}{then}. Try --at"
-        f" {reached}"
+    later = [backup.last for backup in timeline.fulls if backup.last > last_covered]
+    suffix = f", and continue at {min(later)}" if later else ""
+    raise NoMatchingBackupError(
+        f"revision {revision} is not in the backups: they end at revision {last_covered}{suffix}. Try --at"
+        f" {last_covered}"
     )
 
 
-def following(full: Backup, changes: Sequence[Backup], wanted: int) -> Iterable[Backup]:
+def iter_contiguous_increments(
+    full: BackupObject, changes: Sequence[BackupObject], revision: int
+) -> Iterable[BackupObject]:
     """Yield the changes after a full backup, up to the first gap.
 
     Two members may have written the same revisions, divided differently. All of these changes are
     used, because leases and users can change without a new revision.
     """
-    reached = full.last
-    for one in changes:
-        if one.last >= full.last and one.after <= wanted:
-            if one.after > reached:
+    last_covered = full.last
+    for backup in changes:
+        if backup.last >= full.last and backup.after <= revision:
+            if backup.after > last_covered:
                 return
-            yield one
-            reached = max(reached, one.last)
+            yield backup
+            last_covered = max(last_covered, backup.last)
 
 
-def having(found: Sequence[Timeline], revision: int) -> Timeline:
+def find_timeline_by_revision(timelines: Sequence[Timeline], revision: int) -> Timeline:
     """Return the newest timeline that contains a revision. After a restore, a cluster can write the
     same revision again.
 
     Raises NotCovered.
     """
-    why = NotCovered("there are no backups here")
-    for timeline in reversed(found):
+    failure = NoMatchingBackupError("there are no backups here")
+    for timeline in reversed(timelines):
         try:
-            chain_to(timeline, revision)
-        except NotCovered as error:
-            why = error if timeline is found[-1] else why
+            find_restore_chain(timeline, revision)
+        except NoMatchingBackupError as error:
+            failure = error if timeline is timelines[-1] else failure
         else:
             return timeline
-    raise why
+    raise failure
 
 
-def at(found: Sequence[Timeline], time: float) -> Timeline:
+def find_timeline_by_time(timelines: Sequence[Timeline], time: float) -> Timeline:
     """Return the timeline that was current at a time. Raises NotCovered."""
-    covering = [timeline for timeline in found if timeline.begun <= time <= timeline.ended]
+    covering = [
+        timeline for timeline in timelines if timeline.start_time <= time <= timeline.end_time
+    ]
     if covering:
         return covering[-1]
-    later = min((timeline.begun for timeline in found if timeline.begun > time), default=0)
-    before = [timeline for timeline in found if timeline.ended < time]
+    next_start = min(
+        (timeline.start_time for timeline in timelines if timeline.start_time > time), default=0
+    )
+    before = [timeline for timeline in timelines if timeline.end_time < time]
     if not before:
-        raise NotCovered(
-            f"{shown(time)} UTC is before the first backup, which is from {shown(later)}"
+        raise NoMatchingBackupError(
+            f"{format_time(time)} UTC is before the first backup, which is from {format_time(next_start)}"
         )
-    if later:
-        raise NotCovered(
-            f"the backups do not cover {shown(time)} UTC: there is a gap from"
-            f" {shown(before[-1].ended)} to {shown(later)}"
+    if next_start:
+        raise NoMatchingBackupError(
+            f"the backups do not cover {format_time(time)} UTC: there is a gap from"
+            f" {format_time(before[-1].end_time)} to {format_time(next_start)}"
         )
     return before[-1]

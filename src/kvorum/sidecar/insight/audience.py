@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.message import Message
 
 
-class Audience(IntEnum):
+class AccessLevel(IntEnum):
     """Each level may also see everything that the levels before it may see."""
 
     USERS = 0
@@ -26,27 +26,27 @@ class Audience(IntEnum):
     ROOT = 2
 
 
-class _Seen(NamedTuple):
+class _FieldVisibility(NamedTuple):
     """The fields of a message, by who may see them. Only root sees the text of fields in
-    ``hinted``. Other users see that there is one."""
+    ``masked``. Other users see that there is one."""
 
     users: str = ""
     readers: str = ""
     root: str = ""
-    hinted: str = ""
+    masked: str = ""
 
 
-HINT: Final = "only the user root can see the reason"
+MASKED_TEXT: Final = "only the user root can see the reason"
 """Replaces a text that only root may see."""
 
-FIELDS: Final[Mapping[str, _Seen]] = {
-    "etcdserverpb.ResponseHeader": _Seen("cluster_id member_id revision raft_term"),
-    "mvccpb.KeyValue": _Seen(
+FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
+    "etcdserverpb.ResponseHeader": _FieldVisibility("cluster_id member_id revision raft_term"),
+    "mvccpb.KeyValue": _FieldVisibility(
         readers="key create_revision mod_revision version value lease",
     ),
-    "insightpb.Silence": _Seen("member name reason"),
-    "insightpb.MembersResponse": _Seen("header members"),
-    "insightpb.MemberReport": _Seen(
+    "insightpb.Silence": _FieldVisibility("member name reason"),
+    "insightpb.MembersResponse": _FieldVisibility("header members"),
+    "insightpb.MemberReport": _FieldVisibility(
         "launch peer_urls compacted "
         "id name client_urls state silence last_heard version release started committed applied"
         " last_words heard_words"
@@ -55,116 +55,132 @@ FIELDS: Final[Mapping[str, _Seen]] = {
         " repaired integrity"
         " links secondhand log_term log_index confirmed cluster_alarms certificates_unknown"
     ),
-    "insightpb.Launch": _Seen("by name namespace has_tokens member", root="command pid data_dir"),
-    "insightpb.Integrity": _Seen(
+    "insightpb.Launch": _FieldVisibility(
+        "by name namespace has_tokens member", root="command pid data_dir"
+    ),
+    "insightpb.Integrity": _FieldVisibility(
         "agreed scrubbed outliers disputed damaged blocked last_fault last_repair"
     ),
-    "insightpb.Link": _Seen("member url reached error connected quiet live"),
-    "insightpb.Alarm": _Seen("member name"),
-    "insightpb.BackupReport": _Seen(
+    "insightpb.Link": _FieldVisibility("member url reached error connected quiet live"),
+    "insightpb.Alarm": _FieldVisibility("member name"),
+    "insightpb.BackupReport": _FieldVisibility(
         "member name taking rank newest full tested waiting encrypted",
         root="archive signing_key",
-        hinted="errors damage",
+        masked="errors damage",
     ),
-    "insightpb.LastWords": _Seen("member time cause withdrawn", root="place", hinted="error"),
-    "insightpb.Certificate": _Seen("use ends renews", root="file name"),
-    "insightpb.DiagnoseResponse": _Seen("header facts findings next checks members evidence"),
-    "insightpb.Evidence": _Seen("now revision traffic usual space"),
-    "insightpb.Fact": _Seen("question severity answer detail detail_severity"),
-    "insightpb.Finding": _Seen(
+    "insightpb.LastWords": _FieldVisibility(
+        "member time cause withdrawn", root="place", masked="error"
+    ),
+    "insightpb.Certificate": _FieldVisibility("use ends renews", root="file name"),
+    "insightpb.DiagnoseResponse": _FieldVisibility(
+        "header facts findings next checks members evidence"
+    ),
+    "insightpb.Evidence": _FieldVisibility("now revision traffic usual space"),
+    "insightpb.Fact": _FieldVisibility("question severity answer detail detail_severity"),
+    "insightpb.Finding": _FieldVisibility(
         "rule severity fault figures since ended first command on link member column",
         readers="prefix",
         root="user address",
     ),
-    "insightpb.EventsResponse": _Seen("header events silent"),
+    "insightpb.EventsResponse": _FieldVisibility("header events silent"),
     # Only root sees most events: see `event_list`.
-    "insightpb.Event": _Seen("time kind severity text member revision id", root="user prefix"),
-    "insightpb.TrafficResponse": _Seen(
+    "insightpb.Event": _FieldVisibility(
+        "time kind severity text member revision id", root="user prefix"
+    ),
+    "insightpb.TrafficResponse": _FieldVisibility(
         "header start step lines all silent",
         root="users addresses methods prefixes senders slowest joint",
     ),
-    "insightpb.Line": _Seen("quantity member chosen values times"),
-    "insightpb.Times": _Seen("buckets calls"),
-    "insightpb.Load": _Seen(
+    "insightpb.Line": _FieldVisibility("quantity member chosen values times"),
+    "insightpb.Times": _FieldVisibility("buckets calls"),
+    "insightpb.Load": _FieldVisibility(
         "method calls bytes errors watches seconds", root="user address prefix"
     ),
-    "insightpb.SlowCall": _Seen(
+    "insightpb.SlowCall": _FieldVisibility(
         "time method is_range member seconds steps result", root="user address key"
     ),
-    "insightpb.Step": _Seen("name seconds"),
-    "insightpb.SpaceResponse": _Seen(
+    "insightpb.Step": _FieldVisibility("name seconds"),
+    "insightpb.SpaceResponse": _FieldVisibility(
         "header live history free quota full_in growth counted retentions since",
         readers="prefixes",
     ),
-    "insightpb.PrefixSize": _Seen(readers="prefix keys live history growth growth_history"),
-    "insightpb.Retention": _Seen("seconds revision freed"),
-    "insightpb.TreeResponse": _Seen("header", readers="nodes more keys"),
-    "insightpb.TreeNode": _Seen(readers="name is_key keys size version value_size"),
-    "insightpb.VersionsResponse": _Seen("header", readers="versions more"),
-    "insightpb.KeyVersion": _Seen(readers="kv deleted value_size writer"),
-    "insightpb.Writer": _Seen(readers="revision time", root="user address"),
-    "insightpb.WritersResponse": _Seen("header at", root="writers"),
-    "insightpb.HeldResponse": _Seen("header", readers="leases all_leases locks"),
-    "insightpb.HeldLease": _Seen(readers="id keys first_key granted left kept_alive", root="user"),
-    "insightpb.HeldLock": _Seen(readers="name holder waiting"),
-    "insightpb.Waiter": _Seen(readers="key lease left writer"),
-    "insightpb.RightsResponse": _Seen("header", root="rights users"),
-    "insightpb.Right": _Seen(root="user reads reads_below writes writes_below roles last_seen"),
-    # The token is for the user who has just sent the password.
-    "insightpb.VisitResponse": _Seen("header token"),
-    "insightpb.BackupsResponse": _Seen(
-        "header reports silent", root="timelines", hinted="unlisted"
+    "insightpb.PrefixSize": _FieldVisibility(
+        readers="prefix keys live history growth growth_history"
     ),
-    "insightpb.BackupTimeline": _Seen(
+    "insightpb.Retention": _FieldVisibility("seconds revision freed"),
+    "insightpb.TreeResponse": _FieldVisibility("header", readers="nodes more keys"),
+    "insightpb.TreeNode": _FieldVisibility(readers="name is_key keys size version value_size"),
+    "insightpb.VersionsResponse": _FieldVisibility("header", readers="versions more"),
+    "insightpb.KeyVersion": _FieldVisibility(readers="kv deleted value_size writer"),
+    "insightpb.Writer": _FieldVisibility(readers="revision time", root="user address"),
+    "insightpb.WritersResponse": _FieldVisibility("header at", root="writers"),
+    "insightpb.HeldResponse": _FieldVisibility("header", readers="leases all_leases locks"),
+    "insightpb.HeldLease": _FieldVisibility(
+        readers="id keys first_key granted left kept_alive", root="user"
+    ),
+    "insightpb.HeldLock": _FieldVisibility(readers="name holder waiting"),
+    "insightpb.Waiter": _FieldVisibility(readers="key lease left writer"),
+    "insightpb.RightsResponse": _FieldVisibility("header", root="rights users"),
+    "insightpb.Right": _FieldVisibility(
+        root="user reads reads_below writes writes_below roles last_seen"
+    ),
+    # The token is for the user who has just sent the password.
+    "insightpb.VisitResponse": _FieldVisibility("header token"),
+    "insightpb.BackupsResponse": _FieldVisibility(
+        "header reports silent", root="timelines", masked="unlisted"
+    ),
+    "insightpb.BackupTimeline": _FieldVisibility(
         root="name begun ended last fulls changes changes_size unsigned broken"
     ),
-    "insightpb.FullBackup": _Seen(root="name time revision size tested changes_size damaged"),
+    "insightpb.FullBackup": _FieldVisibility(
+        root="name time revision size tested changes_size damaged"
+    ),
 }
 
 
-def shown_to(audience: Audience, message: Message) -> None:
+def redact_message(access_level: AccessLevel, message: Message) -> None:
     """Remove all fields that this audience may not see from a message."""
-    if audience is Audience.ROOT:
+    if access_level is AccessLevel.ROOT:
         return
-    cleared, hinted, within = _rules(audience, message.DESCRIPTOR)
+    cleared, masked, nested = _get_redaction_rules(access_level, message.DESCRIPTOR)
     for name in cleared:
         message.ClearField(name)
-    for name in hinted:
+    for name in masked:
         text = getattr(message, name)
         if text and isinstance(text, str):
-            setattr(message, name, HINT)
+            setattr(message, name, MASKED_TEXT)
         elif text:
-            text[:] = [HINT]
-    for name in within:
-        for one in _messages(message, name):
-            shown_to(audience, one)
+            text[:] = [MASKED_TEXT]
+    for name in nested:
+        for child in _iter_submessages(message, name):
+            redact_message(access_level, child)
 
 
-class _Rules(NamedTuple):
-    """``within`` lists the fields whose messages also have fields to hide."""
+class _RedactionRules(NamedTuple):
+    """``nested`` lists the fields whose messages also have fields to hide."""
 
     cleared: tuple[str, ...]
-    hinted: tuple[str, ...]
-    within: tuple[str, ...]
+    masked: tuple[str, ...]
+    nested: tuple[str, ...]
 
 
 @cache
-def _rules(audience: Audience, descriptor: Any) -> _Rules:
-    seen = FIELDS.get(descriptor.full_name, _Seen())
-    allowed = " ".join(seen[: audience + 1]).split()
-    hinted = tuple(seen.hinted.split())
-    cleared = [one.name for one in descriptor.fields if one.name not in (*allowed, *hinted)]
-    within = [
-        one.name
-        for one in descriptor.fields
-        if one.name in allowed
-        and one.message_type is not None
-        and any(_rules(audience, one.message_type))
+def _get_redaction_rules(access_level: AccessLevel, descriptor: Any) -> _RedactionRules:
+    visibility = FIELD_VISIBILITY.get(descriptor.full_name, _FieldVisibility())
+    allowed = " ".join(visibility[: access_level + 1]).split()
+    masked = tuple(visibility.masked.split())
+    cleared = [field.name for field in descriptor.fields if field.name not in (*allowed, *masked)]
+    nested = [
+        field.name
+        for field in descriptor.fields
+        if field.name in allowed
+        and field.message_type is not None
+        and any(_get_redaction_rules(access_level, field.message_type))
     ]
-    return _Rules(tuple(cleared), hinted, tuple(within))
+    return _RedactionRules(tuple(cleared), masked, tuple(nested))
 
 
-def _messages(message: Message, name: str) -> Iterator[Message]:
+def _iter_submessages(message: Message, name: str) -> Iterator[Message]:
     value = getattr(message, name)
     if not isinstance(value, Message):
         yield from value

@@ -7,46 +7,48 @@ from itertools import chain
 from typing import Any, Protocol
 
 from kvorum.common.pb import insightpb as pb
-from kvorum.member.ipc.observed import Status
-from kvorum.sidecar.insight.questions import Gathered
+from kvorum.member.ipc.observed import ServerStatus
+from kvorum.sidecar.insight.questions import FanOutHandler
 
 
-class BackupWork(Protocol):
+class BackupProvider(Protocol):
     """The component that takes this member's backups."""
 
-    def report(self, status: Status) -> pb.BackupReport:
+    def build_report(self, status: ServerStatus) -> pb.BackupReport:
         """Return the state of the backups."""
 
-    def want(self, wish: int) -> None:
+    def trigger(self, action: int) -> None:
         """Take or test a backup immediately, if this member currently takes the backups."""
 
-    async def contents(self) -> pb.BackupsResponse:
+    async def list_archive(self) -> pb.BackupsResponse:
         """Return the archive's contents, the newest first, or why it cannot be listed."""
 
 
-class BackupsQuestion(Gathered):
+class BackupsHandler(FanOutHandler):
     """Each member reports the state of its backups. The one that receives the request also lists
     the archive."""
 
     method = "Backups"
-    request = pb.BackupsRequest
+    request_type = pb.BackupsRequest
 
-    async def here(self, request: pb.BackupsRequest) -> pb.BackupsResponse:
-        work = self.insight.backups
-        if work is None:
+    async def handle_local(self, request: pb.BackupsRequest) -> pb.BackupsResponse:
+        provider = self.insight.backups
+        if provider is None:
             return pb.BackupsResponse()
         if request.wish:
-            work.want(request.wish)
+            provider.trigger(request.wish)
         # Listing an archive can take longer than other members wait for a response.
-        lists = request.contents and not request.local
-        answer = await work.contents() if lists else pb.BackupsResponse()
-        answer.reports.append(work.report(await self.known.status()))
-        return answer
+        should_list = request.contents and not request.local
+        response = await provider.list_archive() if should_list else pb.BackupsResponse()
+        response.reports.append(provider.report(await self.context.fetch_status()))
+        return response
 
-    def joined(self, request: Any, answers: Sequence[pb.BackupsResponse]) -> pb.BackupsResponse:
-        reports = chain.from_iterable(answer.reports for answer in answers)
+    def merge_responses(
+        self, request: Any, responses: Sequence[pb.BackupsResponse]
+    ) -> pb.BackupsResponse:
+        reports = chain.from_iterable(response.reports for response in responses)
         return pb.BackupsResponse(
-            reports=sorted(reports, key=lambda one: one.name),
-            timelines=answers[0].timelines,
-            unlisted=answers[0].unlisted,
+            reports=sorted(reports, key=lambda report: report.name),
+            timelines=responses[0].timelines,
+            unlisted=responses[0].unlisted,
         )

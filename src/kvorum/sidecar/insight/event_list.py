@@ -7,68 +7,76 @@ from itertools import chain, islice
 from typing import Final
 
 from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.audience import shown_to
-from kvorum.sidecar.insight.events import MOST, Noted
-from kvorum.sidecar.insight.questions import Gathered
+from kvorum.sidecar.insight.audience import redact_message
+from kvorum.sidecar.insight.events import MAX_EVENTS, EventRecord
+from kvorum.sidecar.insight.questions import FanOutHandler
 
-USUAL_LIMIT: Final = 1000
+DEFAULT_LIMIT: Final = 1000
 
 
-class EventsQuestion(Gathered):
+class EventsHandler(FanOutHandler):
     """Returns each event once, the newest first. Its time is that of the member that saw it first,
     because a member that was down sees it later."""
 
     method = "Events"
-    request = pb.EventsRequest
+    request_type = pb.EventsRequest
 
-    async def here(self, request: pb.EventsRequest) -> pb.EventsResponse:
-        events = map(message, reversed(self.insight.events.events))
-        return pb.EventsResponse(events=chosen(events, request))
+    async def handle_local(self, request: pb.EventsRequest) -> pb.EventsResponse:
+        events = map(event_to_proto, reversed(self.insight.events.events))
+        return pb.EventsResponse(events=filter_events(events, request))
 
-    def joined(
-        self, request: pb.EventsRequest, answers: Sequence[pb.EventsResponse]
+    def merge_responses(
+        self, request: pb.EventsRequest, responses: Sequence[pb.EventsResponse]
     ) -> pb.EventsResponse:
-        events = merged(chain.from_iterable(answer.events for answer in answers))
-        return pb.EventsResponse(events=chosen(events, request))
+        events = deduplicate_events(chain.from_iterable(response.events for response in responses))
+        return pb.EventsResponse(events=filter_events(events, request))
 
-    async def overview(self, request: pb.EventsRequest) -> pb.EventsResponse:
-        found = await super().answer(request)
-        assert isinstance(found, pb.EventsResponse)
+    async def build_public_response(self, request: pb.EventsRequest) -> pb.EventsResponse:
+        full_response = await super().handle(request)
+        assert isinstance(full_response, pb.EventsResponse)
         # The texts of other events name users and keys, which not everybody may see.
-        allowed = [one for one in found.events if one.kind in _FOR_ALL and not one.user]
-        answer = pb.EventsResponse(events=allowed, silent=found.silent)
-        shown_to(self.audience, answer)
-        return answer
+        allowed = [
+            event
+            for event in full_response.events
+            if event.kind in _PUBLIC_EVENT_KINDS and not event.user
+        ]
+        response = pb.EventsResponse(events=allowed, silent=full_response.silent)
+        redact_message(self.access_level, response)
+        return response
 
-    def part(self, request: pb.EventsRequest, overview: pb.EventsResponse) -> pb.EventsResponse:
-        return pb.EventsResponse(events=chosen(overview.events, request), silent=overview.silent)
+    def filter_public_response(
+        self, request: pb.EventsRequest, public_response: pb.EventsResponse
+    ) -> pb.EventsResponse:
+        return pb.EventsResponse(
+            events=filter_events(public_response.events, request), silent=public_response.silent
+        )
 
 
-_FOR_ALL: Final = (pb.Event.MEMBERS, pb.Event.SPACE)
+_PUBLIC_EVENT_KINDS: Final = (pb.Event.MEMBERS, pb.Event.SPACE)
 
 
-def message(event: Noted) -> pb.Event:
+def event_to_proto(event: EventRecord) -> pb.Event:
     """Convert an event to its message, which has the same fields but a different unit of time."""
     fields = {name: getattr(event, name) for name in pb.Event.DESCRIPTOR.fields_by_name}
     return pb.Event(**{**fields, "time": round(event.time * 1000)})
 
 
-def merged(events: Iterable[pb.Event]) -> list[pb.Event]:
+def deduplicate_events(events: Iterable[pb.Event]) -> list[pb.Event]:
     """Return each event once, the newest first."""
-    found: dict[str, pb.Event] = {}
+    by_id: dict[str, pb.Event] = {}
     for event in events:
-        known = found.setdefault(event.id, event)
-        if known is not event:
-            first = min(known.time, event.time)
+        existing = by_id.setdefault(event.id, event)
+        if existing is not event:
+            earliest = min(existing.time, event.time)
             # Some members know more details than others.
-            if len(event.text) > len(known.text):
-                found[event.id] = known = event
-            known.time = first
-    return sorted(found.values(), key=lambda event: -event.time)
+            if len(event.text) > len(existing.text):
+                by_id[event.id] = existing = event
+            existing.time = earliest
+    return sorted(by_id.values(), key=lambda event: -event.time)
 
 
-def chosen(events: Iterable[pb.Event], request: pb.EventsRequest) -> list[pb.Event]:
+def filter_events(events: Iterable[pb.Event], request: pb.EventsRequest) -> list[pb.Event]:
     """Return the events that a request asks for. ``events`` must have the newest first."""
     until = request.until or float("inf")
-    wanted = (event for event in events if request.since <= event.time <= until)
-    return list(islice(wanted, min(request.limit or USUAL_LIMIT, MOST)))
+    matching = (event for event in events if request.since <= event.time <= until)
+    return list(islice(matching, min(request.limit or DEFAULT_LIMIT, MAX_EVENTS)))

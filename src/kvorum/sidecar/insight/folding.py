@@ -16,16 +16,16 @@ from functools import lru_cache
 from heapq import heapify, heappop, heappush
 from typing import Final, Protocol, Self, TypeVar
 
-from kvorum.member.ipc.names import SEPARATORS, Prefix
+from kvorum.member.ipc.names import KEY_SEPARATORS, Prefix
 
-KNOWN: Final = 4096
-"""Number of results of `parent` to cache, which takes at most two megabytes."""
-UNTOLD: Final = 8
+PARENT_CACHE_SIZE: Final = 4096
+"""Number of results of `get_parent_prefix` to cache, which takes at most two megabytes."""
+MAX_TOTAL_TO_OWN_RATIO: Final = 8
 """A prefix is listed if at least one part in this many is not covered by longer prefixes in the
 list."""
 
 
-class Summed(Protocol):
+class Summable(Protocol):
     """Something that can be added up. ``size`` is its weight."""
 
     @property
@@ -33,142 +33,156 @@ class Summed(Protocol):
     def add(self, other: Self) -> None: ...
 
 
-class Amount:
+class ScalarSum:
     """A sum that is a single number."""
 
     def __init__(self, size: float) -> None:
         self.size = size
 
-    def add(self, other: Amount) -> None:
+    def add(self, other: ScalarSum) -> None:
         self.size += other.size
 
 
 NameT = TypeVar("NameT")
-SumT = TypeVar("SumT", bound=Summed)
+SumT = TypeVar("SumT", bound=Summable)
 
 
-@lru_cache(maxsize=KNOWN)
-def parent(name: Prefix) -> Prefix | None:
+@lru_cache(maxsize=PARENT_CACHE_SIZE)
+def get_parent_prefix(name: Prefix) -> Prefix | None:
     """Return the next shorter prefix, or None if the name is empty."""
-    return Prefix(_shorter(name)) if name else None
+    return Prefix(_strip_last_segment(name)) if name else None
 
 
-def _shorter(name: bytes) -> bytes:
-    if not _is_text(name):
+def _strip_last_segment(name: bytes) -> bytes:
+    if not _is_printable_text(name):
         # Binary names have no parts. Halving them makes few levels, however long a name is.
         return name[: len(name) // 2]
-    for separator in SEPARATORS:
+    for separator in KEY_SEPARATORS:
         # Ignore the last character, so that the parent of `/app/` is `/`.
-        at = name.rfind(separator, 0, len(name) - 1)
-        if at >= 0:
-            return name[: at + 1]
+        position = name.rfind(separator, 0, len(name) - 1)
+        if position >= 0:
+            return name[: position + 1]
     # The parent of ``user1234`` is ``user``.
     stem = name.rstrip(b"0123456789")
     return stem if len(stem) < len(name) else b""
 
 
-def _is_text(name: bytes) -> bool:
+def _is_printable_text(name: bytes) -> bool:
     try:
         return name.decode().isprintable()
     except UnicodeDecodeError:
         return False
 
 
-def fold(sums: dict[NameT, SumT], most: int, wider: Callable[[NameT], NameT | None]) -> float:
-    """Merge the smallest sums until at most ``most`` are left. ``wider`` returns the name to which
+def merge_smallest_totals(
+    totals: dict[NameT, SumT], limit: int, get_parent: Callable[[NameT], NameT | None]
+) -> float:
+    """Merge the smallest sums until at most ``limit`` are left. ``get_parent`` returns the name to which
     to add a small sum, or None to keep it in any case. Return the size of the largest sum that was
     merged."""
     largest = 0.0
-    if len(sums) <= most:
+    if len(totals) <= limit:
         return largest
     # The number prevents names from being compared.
-    order = [(total.size, number, name) for number, (name, total) in enumerate(sums.items())]
-    heapify(order)
-    number = len(order)
-    while len(sums) > most and order:
-        size, _, name = heappop(order)
-        total = sums.get(name)
+    heap = [
+        (total.size, tiebreaker, name) for tiebreaker, (name, total) in enumerate(totals.items())
+    ]
+    heapify(heap)
+    tiebreaker = len(heap)
+    while len(totals) > limit and heap:
+        size, _, name = heappop(heap)
+        total = totals.get(name)
         # The sum has grown since, or has been merged. The heap has a newer entry for it.
         if total is None or total.size != size:
             continue
-        broader = wider(name)
-        if broader is None:
+        parent = get_parent(name)
+        if parent is None:
             continue
-        del sums[name]
+        del totals[name]
         largest = max(largest, size)
-        known = sums.get(broader)
-        if known is None:
-            sums[broader] = total
+        existing = totals.get(parent)
+        if existing is None:
+            totals[parent] = total
         else:
-            known.add(total)
-            total = known
-        number += 1
-        heappush(order, (total.size, number, broader))
+            existing.add(total)
+            total = existing
+        tiebreaker += 1
+        heappush(heap, (total.size, tiebreaker, parent))
     return largest
 
 
-def wholes(sizes: Mapping[Prefix, float]) -> dict[bytes, float]:
+def compute_subtree_sizes(sizes: Mapping[Prefix, float]) -> dict[bytes, float]:
     """Return the total size under each name and each of its parents."""
-    found: dict[bytes, float] = {}
+    result: dict[bytes, float] = {}
     for name, size in sizes.items():
-        at: Prefix | None = name
-        while at is not None:
-            found[at] = found.get(at, 0.0) + size
-            at = parent(at)
-    return found
+        ancestor: Prefix | None = name
+        while ancestor is not None:
+            result[ancestor] = result.get(ancestor, 0.0) + size
+            ancestor = get_parent_prefix(ancestor)
+    return result
 
 
-def below(
-    sums: Mapping[Prefix, SumT], prefixes: Iterable[bytes], make: Callable[[], SumT]
+def sum_under_prefixes(
+    totals: Mapping[Prefix, SumT], prefixes: Iterable[bytes], factory: Callable[[], SumT]
 ) -> dict[bytes, SumT]:
-    """Return the total under each of these prefixes, which must be results of `parent`. ``make``
+    """Return the total under each of these prefixes, which must be results of `get_parent_prefix`. ``factory``
     creates an empty sum."""
-    found = {prefix: make() for prefix in prefixes}
-    for name, total in sums.items():
-        at: Prefix | None = name
-        while at is not None:
-            if at in found:
-                found[at].add(total)
-            at = parent(at)
-    return found
+    result = {prefix: factory() for prefix in prefixes}
+    for name, total in totals.items():
+        ancestor: Prefix | None = name
+        while ancestor is not None:
+            if ancestor in result:
+                result[ancestor].add(total)
+            ancestor = get_parent_prefix(ancestor)
+    return result
 
 
-def outstanding(sizes: Mapping[Prefix, float], most: int) -> list[Prefix]:
-    """Return at most ``most`` prefixes that best explain the sizes, the largest first.
+def select_top_prefixes(sizes: Mapping[Prefix, float], limit: int) -> list[Prefix]:
+    """Return at most ``limit`` prefixes that best explain the sizes, the largest first.
 
     A single key is included only if it outweighs the keys beside it. A prefix is left out if longer
     ones in the list cover nearly all of it.
     """
-    own = {name: Amount(size) for name, size in _gathered(sizes).items()}
+    own_sizes = {
+        name: ScalarSum(size) for name, size in _merge_minor_keys_into_parents(sizes).items()
+    }
     # One more, because the remainder often ends up under the empty name.
-    fold(own, most + 1, parent)
-    whole = wholes(sizes)
-    telling = [name for name, left in own.items() if 0 < whole[name] <= UNTOLD * left.size]
-    return sorted(telling, key=lambda name: (-whole[name], name))[:most]
+    merge_smallest_totals(own_sizes, limit + 1, get_parent_prefix)
+    subtree_sizes = compute_subtree_sizes(sizes)
+    significant = [
+        name
+        for name, remainder in own_sizes.items()
+        if 0 < subtree_sizes[name] <= MAX_TOTAL_TO_OWN_RATIO * remainder.size
+    ]
+    return sorted(significant, key=lambda name: (-subtree_sizes[name], name))[:limit]
 
 
-def _gathered(sizes: Mapping[Prefix, float]) -> dict[Prefix, float]:
+def _merge_minor_keys_into_parents(sizes: Mapping[Prefix, float]) -> dict[Prefix, float]:
     """Return the sizes, with similar keys added to their common prefix."""
-    own = dict(sizes)
+    own_sizes = dict(sizes)
     while True:
         keys = [
-            (name, above)
-            for name in own
-            if name[-1:] not in SEPARATORS and (above := parent(name)) is not None
+            (name, parent)
+            for name in own_sizes
+            if name[-1:] not in KEY_SEPARATORS and (parent := get_parent_prefix(name)) is not None
         ]
-        beside = {above: own.get(above, 0.0) for _, above in keys}
-        for name, above in keys:
-            beside[above] += own[name]
-        few = [(name, above) for name, above in keys if 2 * own[name] <= beside[above]]
-        if not few:
-            return own
-        for name, above in few:
-            own[above] = own.get(above, 0.0) + own.pop(name)
+        sibling_totals = {parent: own_sizes.get(parent, 0.0) for _, parent in keys}
+        for name, parent in keys:
+            sibling_totals[parent] += own_sizes[name]
+        minor_keys = [
+            (name, parent) for name, parent in keys if 2 * own_sizes[name] <= sibling_totals[parent]
+        ]
+        if not minor_keys:
+            return own_sizes
+        for name, parent in minor_keys:
+            own_sizes[parent] = own_sizes.get(parent, 0.0) + own_sizes.pop(name)
 
 
-def common(sizes: Mapping[Prefix, float], share: float = 0.8) -> bytes:
+def find_dominant_prefix(sizes: Mapping[Prefix, float], share: float = 0.8) -> bytes:
     """Return the longest prefix that has at least this ``share`` of the total."""
-    enough = share * sum(sizes.values())
+    threshold = share * sum(sizes.values())
     return max(
-        (name for name, size in wholes(sizes).items() if size >= enough), key=len, default=b""
+        (name for name, size in compute_subtree_sizes(sizes).items() if size >= threshold),
+        key=len,
+        default=b"",
     )

@@ -4,24 +4,24 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.member.ipc.names import Label, label_of
-from kvorum.member.ipc.observed import Observed
+from kvorum.member.ipc.names import Label, truncate_label
+from kvorum.member.ipc.observed import ActivityReport
 
-MAX_GRANTS: Final = 50_000
+MAX_TRACKED_LEASES: Final = 50_000
 """Maximum number of leases to remember, which takes about 5 MB. The oldest are forgotten first."""
 
 
-class LeaseGrants:
+class LeaseOwnerTracker:
     """``users`` maps lease IDs to user names. It is empty while authentication is disabled."""
 
     def __init__(self) -> None:
         self.users: dict[int, Label] = {}
 
-    def observe(self, report: Observed) -> None:
+    def observe(self, report: ActivityReport) -> None:
         for lease in report.leases:
             if not lease.ttl:
                 self.users.pop(lease.id, None)
             elif lease.user:
-                if len(self.users) >= MAX_GRANTS:
+                if len(self.users) >= MAX_TRACKED_LEASES:
                     del self.users[next(iter(self.users))]
-                self.users[lease.id] = label_of(lease.user)
+                self.users[lease.id] = truncate_label(lease.user)

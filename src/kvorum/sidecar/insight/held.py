@@ -14,170 +14,191 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from kvorum.common.pb import insightpb as pb
-from kvorum.common.reserved import TOKEN_USERS, is_own_key
+from kvorum.common.reserved import JOIN_USER_PREFIX, is_reserved_key
 from kvorum.common.types import LeaseID
 from kvorum.member.backend import Bucket
 from kvorum.member.lease.records import decode_record
-from kvorum.member.mvcc.kv import create_and_version
+from kvorum.member.mvcc.kv import decode_create_rev_and_version
 from kvorum.member.mvcc.reading import StoreReader
-from kvorum.sidecar.insight.audience import Audience
-from kvorum.sidecar.insight.questions import Question, Stepwise, bounded, in_turns
-from kvorum.sidecar.insight.written import fill_in
+from kvorum.sidecar.insight.audience import AccessLevel
+from kvorum.sidecar.insight.questions import (
+    CooperativeTask,
+    InsightHandler,
+    clamp_limit,
+    run_in_time_slices,
+)
+from kvorum.sidecar.insight.written import fill_in_revision_authors
 
-MAX_KEY: Final = 1024
+MAX_LOCK_KEY_BYTES: Final = 1024
 """Maximum length of a lock's key. Longer keys are ignored."""
-AT_ONCE: Final = 1000
+LEASE_BATCH_SIZE: Final = 1000
 """Number of leases for which to ask the server at once, which takes it about a millisecond."""
 
 
-class _Held(NamedTuple):
-    """A lease. Only the leader knows how many seconds are ``left``, and whether a client has
+class _LeaseInfo(NamedTuple):
+    """A lease. Only the leader knows how many seconds are ``remaining_ttl``, and whether a client has
     ``renewed`` it."""
 
     id: LeaseID
-    granted: int
-    left: float | None
+    granted_ttl: int
+    remaining_ttl: float | None
     renewed: bool
 
     @property
-    def seconds(self) -> int | None:
-        return None if self.left is None else max(0, int(self.left))
+    def remaining_seconds(self) -> int | None:
+        return None if self.remaining_ttl is None else max(0, int(self.remaining_ttl))
 
     @property
-    def is_kept(self) -> bool:
+    def is_kept_alive(self) -> bool:
         """Whether a client keeps the lease alive. Clients renew leases after a third of their
         TTL."""
-        return self.renewed and self.left is not None and 2 * int(self.left) >= self.granted
+        return (
+            self.renewed
+            and self.remaining_ttl is not None
+            and 2 * int(self.remaining_ttl) >= self.granted_ttl
+        )
 
 
-class _InQueue(NamedTuple):
+class _LockQueueEntry(NamedTuple):
     # This is the first field because places are sorted by it: the oldest key holds the lock.
-    created: int
+    create_revision: int
     key: bytes
-    lease: _Held
+    lease: _LeaseInfo
 
 
-class HeldQuestion(Question):
+class LeasesAndLocksHandler(InsightHandler):
     """Who holds each lock, and who is waiting. Only the leader knows when leases expire."""
 
     method = "Held"
-    request = pb.HeldRequest
-    for_others = True
-    audience = Audience.READERS
+    request_type = pb.HeldRequest
+    allows_peer_requests = True
+    access_level = AccessLevel.READERS
 
-    async def answer(self, request: pb.HeldRequest) -> pb.HeldResponse:
-        found = await self._ask_leader(request)
-        shown = [place for lock in found.locks for place in (lock.holder, *lock.waiting)]
-        await fill_in(self.insight, [place.writer for place in shown])
-        return found
+    async def handle(self, request: pb.HeldRequest) -> pb.HeldResponse:
+        response = await self._query_leader(request)
+        entries = [entry for lock in response.locks for entry in (lock.holder, *lock.waiting)]
+        await fill_in_revision_authors(self.insight, [entry.writer for entry in entries])
+        return response
 
-    async def _ask_leader(self, request: pb.HeldRequest) -> pb.HeldResponse:
-        status = await self.known.status()
+    async def _query_leader(self, request: pb.HeldRequest) -> pb.HeldResponse:
+        status = await self.context.fetch_status()
         if not (request.local or status.is_leader):
-            local = pb.HeldRequest(limit=request.limit, ending=request.ending, local=True)
-            heard = await self.insight.others.ask_one(
-                status.leader, self.method, local, pb.HeldResponse
+            local_request = pb.HeldRequest(limit=request.limit, ending=request.ending, local=True)
+            result = await self.insight.peers.query_peer(
+                status.leader, self.method, local_request, pb.HeldResponse
             )
-            if heard is not None and heard.answer is not None:
-                return heard.answer  # type: ignore[no-any-return]
+            if result is not None and result.response is not None:
+                return result.response  # type: ignore[no-any-return]
         # Without the leader, the response still shows who holds each lock, but no expiry times.
-        return await self.here(request)
+        return await self.handle_local(request)
 
-    async def here(self, request: pb.HeldRequest) -> pb.HeldResponse:
-        store = await self.known.files.refresh()
-        leases = await self._leases(store)
-        limit = bounded(request.limit, 100)
+    async def handle_local(self, request: pb.HeldRequest) -> pb.HeldResponse:
+        store = await self.context.files.refresh()
+        leases = await self._load_leases(store)
+        limit = clamp_limit(request.limit, 100)
         # As in etcd, those that expire first come first. They expire unless somebody renews them.
-        leases.sort(key=lambda lease: (lease.left or 0.0, lease.id))
-        keys = _Keys(store)
+        leases.sort(key=lambda lease: (lease.remaining_ttl or 0.0, lease.id))
+        keys = _LeaseKeyIndex(store)
         if request.ending:
-            ending = (lease for lease in leases if not (lease.is_kept or self._is_own(lease, keys)))
-            return pb.HeldResponse(
-                leases=[self._lease(lease, keys) for lease in islice(ending, limit)]
+            expiring = (
+                lease
+                for lease in leases
+                if not (lease.is_kept_alive or self._is_internal_lease(lease, keys))
             )
-        leases = await in_turns(self._of_applications(leases, keys))
-        queues = await in_turns(_queues(leases, keys))
+            return pb.HeldResponse(
+                leases=[self._lease_to_proto(lease, keys) for lease in islice(expiring, limit)]
+            )
+        leases = await run_in_time_slices(self._exclude_internal_leases(leases, keys))
+        queues = await run_in_time_slices(_build_lock_queues(leases, keys))
         longest = nlargest(limit, queues, key=lambda name: len(queues[name]))
         return pb.HeldResponse(
-            leases=[self._lease(lease, keys) for lease in leases[:limit]],
+            leases=[self._lease_to_proto(lease, keys) for lease in leases[:limit]],
             all_leases=len(leases),
-            locks=[_lock(name, sorted(queues[name])[: limit + 1]) for name in sorted(longest)],
+            locks=[
+                _lock_to_proto(name, sorted(queues[name])[: limit + 1]) for name in sorted(longest)
+            ],
         )
 
-    def _is_own(self, lease: _Held, attached: _Keys) -> bool:
+    def _is_internal_lease(self, lease: _LeaseInfo, attached: _LeaseKeyIndex) -> bool:
         """Whether Kvorum uses a lease for itself, to let a machine join."""
-        if keys := attached.of(lease.id):
-            return all(map(is_own_key, keys))
-        return self.insight.grants.users.get(lease.id, "").startswith(TOKEN_USERS)
+        if keys := attached.get_keys(lease.id):
+            return all(map(is_reserved_key, keys))
+        return self.insight.lease_owners.users.get(lease.id, "").startswith(JOIN_USER_PREFIX)
 
-    def _of_applications(self, leases: Sequence[_Held], keys: _Keys) -> Stepwise[list[_Held]]:
-        found = []
+    def _exclude_internal_leases(
+        self, leases: Sequence[_LeaseInfo], keys: _LeaseKeyIndex
+    ) -> CooperativeTask[list[_LeaseInfo]]:
+        result = []
         for lease in leases:
-            if not self._is_own(lease, keys):
-                found.append(lease)
+            if not self._is_internal_lease(lease, keys):
+                result.append(lease)
             yield
-        return found
+        return result
 
-    async def _leases(self, store: StoreReader) -> list[_Held]:
+    async def _load_leases(self, store: StoreReader) -> list[_LeaseInfo]:
         records = [decode_record(value) for _, value in store.reader.range(Bucket.LEASE, b"", None)]
-        leases: list[_Held] = []
-        for start in range(0, len(records), AT_ONCE):
-            some = records[start : start + AT_ONCE]
-            times = await self.known.server.ask("lease times", [int(id) for id, _, _ in some])
-            for (id, granted, _), time in zip(some, times, strict=True):
-                leases.append(_Held(id, granted, *(time or (None, False))))
+        leases: list[_LeaseInfo] = []
+        for start in range(0, len(records), LEASE_BATCH_SIZE):
+            batch = records[start : start + LEASE_BATCH_SIZE]
+            times = await self.context.server.request(
+                "lease times", [int(id) for id, _, _ in batch]
+            )
+            for (id, granted_ttl, _), time in zip(batch, times, strict=True):
+                leases.append(_LeaseInfo(id, granted_ttl, *(time or (None, False))))
         return leases
 
-    def _lease(self, lease: _Held, attached: _Keys) -> pb.HeldLease:
-        keys = attached.of(lease.id)
+    def _lease_to_proto(self, lease: _LeaseInfo, attached: _LeaseKeyIndex) -> pb.HeldLease:
+        keys = attached.get_keys(lease.id)
         return pb.HeldLease(
             id=lease.id,
             keys=len(keys),
-            first_key=min(keys, default=b"")[:MAX_KEY],
-            granted=lease.granted,
-            left=lease.seconds,
-            kept_alive=lease.is_kept,
-            user=self.insight.grants.users.get(lease.id),
+            first_key=min(keys, default=b"")[:MAX_LOCK_KEY_BYTES],
+            granted=lease.granted_ttl,
+            left=lease.remaining_seconds,
+            kept_alive=lease.is_kept_alive,
+            user=self.insight.lease_owners.users.get(lease.id),
         )
 
 
-class _Keys:
+class _LeaseKeyIndex:
     """The keys that are attached to each lease."""
 
     def __init__(self, store: StoreReader) -> None:
         self.store = store
-        self._new: dict[int, list[bytes]] = defaultdict(list)
+        self._unflushed: dict[int, list[bytes]] = defaultdict(list)
         """The keys that are not in the index file yet."""
-        for key, lease in store.index.leased():
-            self._new[lease].append(key)
+        for key, lease in store.index.unflushed_leased_keys():
+            self._unflushed[lease].append(key)
 
-    def of(self, lease: LeaseID) -> set[bytes]:
-        return {*self.store.index.held(lease), *self._new.get(lease, ())}
+    def get_keys(self, lease: LeaseID) -> set[bytes]:
+        return {*self.store.index.flushed_keys_for_lease(lease), *self._unflushed.get(lease, ())}
 
 
-def _queues(leases: Sequence[_Held], keys: _Keys) -> Stepwise[dict[bytes, list[_InQueue]]]:
+def _build_lock_queues(
+    leases: Sequence[_LeaseInfo], keys: _LeaseKeyIndex
+) -> CooperativeTask[dict[bytes, list[_LockQueueEntry]]]:
     """Return who has or wants each lock."""
-    queues: dict[bytes, list[_InQueue]] = defaultdict(list)
+    queues: dict[bytes, list[_LockQueueEntry]] = defaultdict(list)
     for lease in leases:
-        ending = b"/%x" % lease.id
-        for key in keys.of(lease.id):
-            is_place = len(key) <= MAX_KEY and key.endswith(ending)
-            record = keys.store.get(key) if is_place else None
+        suffix = b"/%x" % lease.id
+        for key in keys.get_keys(lease.id):
+            is_lock_key = len(key) <= MAX_LOCK_KEY_BYTES and key.endswith(suffix)
+            record = keys.store.get(key) if is_lock_key else None
             if record is not None:
-                place = _InQueue(create_and_version(record)[0], key, lease)
-                queues[key.removesuffix(ending)].append(place)
+                entry = _LockQueueEntry(decode_create_rev_and_version(record)[0], key, lease)
+                queues[key.removesuffix(suffix)].append(entry)
         yield
     return queues
 
 
-def _lock(name: bytes, places: Sequence[_InQueue]) -> pb.HeldLock:
+def _lock_to_proto(name: bytes, entries: Sequence[_LockQueueEntry]) -> pb.HeldLock:
     holder, *waiting = (
         pb.Waiter(
-            key=place.key,
-            lease=place.lease.id,
-            left=place.lease.seconds,
-            writer=pb.Writer(revision=place.created),
+            key=entry.key,
+            lease=entry.lease.id,
+            left=entry.lease.remaining_seconds,
+            writer=pb.Writer(revision=entry.create_revision),
         )
-        for place in places
+        for entry in entries
     )
     return pb.HeldLock(name=name, holder=holder, waiting=waiting)

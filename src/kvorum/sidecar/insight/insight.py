@@ -7,105 +7,109 @@ from typing import Any
 
 from google.protobuf.message import DecodeError, Message
 
-from kvorum.common.config.diskfacts import DiskFacts
-from kvorum.common.failures import log_failure
-from kvorum.member.ipc.observed import Observed
-from kvorum.sidecar.insight.audience import Audience, shown_to
-from kvorum.sidecar.insight.events import DiskWatch, EventLog
-from kvorum.sidecar.insight.grants import LeaseGrants
-from kvorum.sidecar.insight.known import Known
-from kvorum.sidecar.insight.launches import Launches
-from kvorum.sidecar.insight.others import Others
-from kvorum.sidecar.insight.pulse import Pulse
-from kvorum.sidecar.insight.questions import Question, questions
-from kvorum.sidecar.insight.shared import Shared
-from kvorum.sidecar.insight.space import STEP, SizeRecorder
+from kvorum.common.config.diskfacts import DiskAndCertStatus
+from kvorum.common.failures import log_request_error
+from kvorum.member.ipc.observed import ActivityReport
+from kvorum.sidecar.insight.audience import AccessLevel, redact_message
+from kvorum.sidecar.insight.events import EventLog, SlowDiskDetector
+from kvorum.sidecar.insight.grants import LeaseOwnerTracker
+from kvorum.sidecar.insight.known import SidecarContext
+from kvorum.sidecar.insight.launches import LaunchInfoTracker
+from kvorum.sidecar.insight.others import PeerClient
+from kvorum.sidecar.insight.pulse import HealthTracker
+from kvorum.sidecar.insight.questions import InsightHandler, create_handlers
+from kvorum.sidecar.insight.shared import CachedResult
+from kvorum.sidecar.insight.space import SCAN_STEP_INTERVAL_SECONDS, SpaceUsageTracker
 from kvorum.sidecar.insight.traffic import TrafficRecorder
-from kvorum.sidecar.insight.writers import Writers
+from kvorum.sidecar.insight.writers import RevisionAuthorTracker
 
-PlainResponse = tuple[int, bytes, list[tuple[str, str]]]
+HttpResponseTuple = tuple[int, bytes, list[tuple[str, str]]]
 """The status, body and headers of an HTTP response."""
 
 
-class Insight:
+class InsightService:
     """Implements the methods of the service Insight."""
 
-    def __init__(self, known: Known, told: int = 0) -> None:
-        self.known = known
+    def __init__(self, context: SidecarContext, last_logged_sequence: int = 0) -> None:
+        self.context = context
         self.traffic = TrafficRecorder()
-        self.writers = Writers()
-        self.grants = LeaseGrants()
-        self.others = Others(known)
-        self.launches = Launches(known, self.others)
-        self.pulse = Pulse(known)
-        self.events = EventLog(known, told)
-        self.sizes = SizeRecorder(known.files, known.unix_time)
-        self.disk = DiskFacts(known.config)
+        self.authors = RevisionAuthorTracker()
+        self.lease_owners = LeaseOwnerTracker()
+        self.peers = PeerClient(context)
+        self.launches = LaunchInfoTracker(context, self.peers)
+        self.health = HealthTracker(context)
+        self.events = EventLog(context, last_logged_sequence)
+        self.sizes = SpaceUsageTracker(context.files, context.unix_time)
+        self.disk = DiskAndCertStatus(context.config)
         self.backups: Any = None
         """The component that takes this member's backups (`backups.BackupWork`), if enabled."""
-        self._disk_watch = DiskWatch(known, self.pulse.syncs, self.events)
-        self._questions = questions(self)
-        self._overviews: dict[tuple[str, bool], Shared[Message]] = {}
+        self._slow_disk_detector = SlowDiskDetector(context, self.health.fsync_latency, self.events)
+        self._handlers = create_handlers(self)
+        self._public_responses: dict[tuple[str, bool], CachedResult[Message]] = {}
 
-    def observe(self, report: Observed) -> None:
+    def observe(self, report: ActivityReport) -> None:
         """Record what the server reports."""
-        self.known.observe(report)
+        self.context.observe(report)
         self.launches.observe(report.connected)
         self.traffic.observe(report)
-        self.writers.observe(report)
-        self.grants.observe(report)
+        self.authors.observe(report)
+        self.lease_owners.observe(report)
         self.events.observe(report)
-        if self.pulse.observe(report):
-            self._disk_watch.look()
+        if self.health.observe(report):
+            self._slow_disk_detector.poll()
 
-    async def count(self) -> None:
+    async def run_size_tracking(self) -> None:
         """Keep counting what is in the database."""
         while True:
-            await asyncio.sleep(STEP)
+            await asyncio.sleep(SCAN_STEP_INTERVAL_SECONDS)
             try:
-                await self.sizes.step()
+                await self.sizes.poll_and_scan()
             except Exception as error:
-                log_failure("count of stored data", error)
-                self.sizes.fail()
+                log_request_error("count of stored data", error)
+                self.sizes.abort_scan()
 
-    async def ask(self, method: str, request: Message) -> Any:
+    async def query(self, method: str, request: Message) -> Any:
         """Return the complete response, without its header. Raises EtcdError."""
-        return await self._questions[method].answer(request)
+        return await self._handlers[method].handle(request)
 
-    async def answer(self, method: str, data: bytes, is_root: bool) -> bytes:
+    async def handle_client_request(self, method: str, data: bytes, is_root: bool) -> bytes:
         """Return the part of the response that a client may see. Raises EtcdError."""
-        question = self._questions[method]
-        request = question.request.FromString(data)
+        handler = self._handlers[method]
+        request = handler.request_type.FromString(data)
         if is_root:
-            found = await question.answer(request)
-        elif question.audience is Audience.USERS:
-            found = question.part(request, await self._overview(question, request))
+            response = await handler.handle(request)
+        elif handler.access_level is AccessLevel.USERS:
+            response = handler.filter_public_response(
+                request, await self._get_public_response(handler, request)
+            )
         else:
-            found = await question.answer(request)
-            shown_to(question.audience, found)
-        return found.SerializeToString()
+            response = await handler.handle(request)
+            redact_message(handler.access_level, response)
+        return response.SerializeToString()
 
-    async def _overview(self, question: Question, request: Message) -> Message:
+    async def _get_public_response(self, handler: InsightHandler, request: Message) -> Message:
         """Return the overview, which all users except root share. So their requests cause little
         work, however many there are."""
         local = bool(getattr(request, "local", False))
-        overview = self._overviews.get((question.method, local))
-        if overview is None:
-            usual = type(request)()
+        cached = self._public_responses.get((handler.method, local))
+        if cached is None:
+            default_request = type(request)()
             if local:
-                usual.local = True  # type: ignore[attr-defined]
-            overview = Shared(self.known.loop, lambda: question.overview(usual))
-            self._overviews[question.method, local] = overview
-        return await overview.get()
+                default_request.local = True  # type: ignore[attr-defined]
+            cached = CachedResult(
+                self.context.loop, lambda: handler.build_public_response(default_request)
+            )
+            self._public_responses[handler.method, local] = cached
+        return await cached.get()
 
-    async def tell(self, method: str, body: bytes) -> PlainResponse:
+    async def handle_peer_request(self, method: str, body: bytes) -> HttpResponseTuple:
         """Return what this member knows to another member."""
-        question = self._questions.get(method)
-        if question is None or not question.for_others:
+        handler = self._handlers.get(method)
+        if handler is None or not handler.allows_peer_requests:
             return 404, b"404 page not found\n", []
         try:
-            request = question.request.FromString(body)
+            request = handler.request_type.FromString(body)
         except DecodeError:
             return 400, b"error unmarshalling request", []
-        heard = await question.here(request)
-        return 200, heard.SerializeToString(), [("Content-Type", "application/protobuf")]
+        response = await handler.handle_local(request)
+        return 200, response.SerializeToString(), [("Content-Type", "application/protobuf")]

@@ -10,22 +10,22 @@ from typing import Any, Protocol
 from kvorum.common.config import ServerConfig
 from kvorum.common.types import MemberID, Revision
 from kvorum.member.backend import ReadView
-from kvorum.member.ipc.observed import Observed, Status
+from kvorum.member.ipc.observed import ActivityReport, ServerStatus
 from kvorum.member.membership import ClusterMember
 from kvorum.member.mvcc.reading import StoreReader
 
 
-class ServerProcess(Protocol):
+class ServerProcessClient(Protocol):
     """The server process: see `kvorum.member.server.sidecar.questions`."""
 
-    async def ask(self, name: str, *arguments: Any) -> Any:
+    async def request(self, name: str, *arguments: Any) -> Any:
         """Call one of its functions, and return the result. Raises EtcdError."""
 
-    def tell(self, name: str, *arguments: Any) -> None:
+    def notify(self, name: str, *arguments: Any) -> None:
         """The same, without waiting."""
 
 
-class Files(Protocol):
+class StoreProvider(Protocol):
     """Access to the member's store. Between two calls of `refresh`, ``store`` does not change, and
     it can only be read for `KEPT` seconds."""
 
@@ -36,34 +36,34 @@ class Files(Protocol):
         """Return the store with everything that was written before this call. Raises EtcdError."""
 
     @property
-    def committed(self) -> Revision:
+    def committed_revision(self) -> Revision:
         """The revision of the last `refresh`. Views have everything up to it."""
 
-    async def look(self) -> StoreReader:
+    async def get_recent_store(self) -> StoreReader:
         """Return the store as it was at most a second ago. Raises EtcdError."""
 
-    def used(self) -> int:
+    def get_used_bytes(self) -> int:
         """Return the bytes that the database uses."""
 
-    def view(self) -> ReadView:
+    def open_view(self) -> ReadView:
         """Return a view of what is committed, for another thread."""
 
 
-class Known:
-    """``member`` and ``cluster`` are IDs. The server has been running since the Unix time
-    ``started``. ``unix_time`` returns seconds since 1970."""
+class SidecarContext:
+    """``member_id`` and ``cluster_id`` are IDs. The server has been running since the Unix time
+    ``started_at``. ``unix_time`` returns seconds since 1970."""
 
     def __init__(
         self,
         config: ServerConfig,
         identity: tuple[int, int, float],
         *,
-        server: ServerProcess,
-        files: Files,
+        server: ServerProcessClient,
+        files: StoreProvider,
         unix_time: Callable[[], float],
     ) -> None:
-        member, self.cluster, self.started = identity
-        self.member = MemberID(member)
+        member_id, self.cluster_id, self.started_at = identity
+        self.member_id = MemberID(member_id)
         self.config = config
         self.server = server
         self.files = files
@@ -71,18 +71,21 @@ class Known:
         self.loop = asyncio.get_running_loop()
         self.members: list[ClusterMember] = []
 
-    def observe(self, report: Observed) -> None:
+    def observe(self, report: ActivityReport) -> None:
         if report.members is not None:
             self.members = report.members
 
-    def others(self) -> list[ClusterMember]:
+    def list_peers(self) -> list[ClusterMember]:
         """Return all other members."""
-        return [one for one in self.members if one.id != self.member]
+        return [member for member in self.members if member.id != self.member_id]
 
-    def find(self, member: MemberID) -> ClusterMember:
+    def get_member(self, member_id: MemberID) -> ClusterMember:
         """Return a member. One that has just joined may be missing from its own list."""
-        return next((one for one in self.members if one.id == member), ClusterMember(member, ()))
+        return next(
+            (member for member in self.members if member.id == member_id),
+            ClusterMember(member_id, ()),
+        )
 
-    async def status(self) -> Status:
+    async def fetch_status(self) -> ServerStatus:
         """Return the server's state at this moment."""
-        return Status(*await self.server.ask("status"))
+        return ServerStatus(*await self.server.request("status"))

@@ -5,32 +5,34 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvorum.common.pb import insightpb as pb
-from kvorum.member.ipc.lastwords import LastWords
+from kvorum.member.ipc.lastwords import ExitReport
 
 
-def as_message(words: LastWords) -> pb.LastWords:
+def exit_report_to_proto(exit_report: ExitReport) -> pb.LastWords:
     """Convert last words. A cause that only a later release knows becomes OTHER."""
     causes = dict(pb.LastWords.Cause.items())
     return pb.LastWords(
-        member=words.member,
-        time=words.time,
-        cause=causes.get(words.cause, pb.LastWords.OTHER),
-        error=words.error,
-        place=words.place,
-        withdrawn=words.withdrawn,
+        member=exit_report.member,
+        time=exit_report.time,
+        cause=causes.get(exit_report.cause, pb.LastWords.OTHER),
+        error=exit_report.error,
+        place=exit_report.place,
+        withdrawn=exit_report.withdrawn,
     )
 
 
-def assign_last_words(reports: Sequence[pb.MemberReport]) -> None:
+def attach_exit_reports(reports: Sequence[pb.MemberReport]) -> None:
     """Move the last words that any member has heard to the report of the member that sent them. The
     newest ones count, unless some member knows that their sender has run since."""
-    heard = [words for report in reports for words in report.heard_words]
-    newest = {one.member: one for one in sorted(heard, key=lambda one: (one.time, one.withdrawn))}
+    received = [exit_report for report in reports for exit_report in report.heard_words]
+    newest = {
+        item.member: item for item in sorted(received, key=lambda item: (item.time, item.withdrawn))
+    }
     for report in reports:
-        words = newest.get(report.id)
-        if words is None or words.withdrawn:
+        exit_report = newest.get(report.id)
+        if exit_report is None or exit_report.withdrawn:
             continue
         if report.silence:
-            report.last_words.CopyFrom(words)
+            report.last_words.CopyFrom(exit_report)
     for report in reports:
         report.ClearField("heard_words")

@@ -21,120 +21,128 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from kvorum.common.config import ServerConfig
-from kvorum.common.masking import masked, masked_arguments
+from kvorum.common.masking import redact_arguments, redact_setting
 from kvorum.common.pb import insightpb as pb
 from kvorum.common.types import MemberID
 from kvorum.member.membership import ClusterMember
-from kvorum.sidecar.insight.known import Known
-from kvorum.sidecar.insight.others import OF_ETCD, Others
-from kvorum.sidecar.insight.rules.validation import validate, validated_launch
+from kvorum.sidecar.insight.known import SidecarContext
+from kvorum.sidecar.insight.others import ETCD_MEMBER_REASON, PeerClient
+from kvorum.sidecar.insight.rules.validation import sanitize_launch_info, sanitize_member_report
 
 FILE_NAME: Final = "launches"
 """The file in the directory ``member``. It contains a ``MembersResponse``, and can be deleted."""
-MAX_KEPT: Final = 32
+MAX_STORED_MEMBERS: Final = 32
 """How many members are remembered, including removed ones, which may join again."""
 MAX_FILE_BYTES: Final = 1 << 20
-_FIRST_PROCESSES: Final = 10
+_CONTAINER_MAIN_PID_LIMIT: Final = 10
 """In a container with an init process, the member has a process ID below this."""
 
 
-class Process(NamedTuple):
+class ProcessInfo(NamedTuple):
     """What Linux knows about a member's process. The last three are the contents of
     /proc/self/cgroup, /proc/self/mountinfo and /etc/resolv.conf."""
 
     pid: int
-    parent: int
+    parent_pid: int
     arguments: Sequence[str]
     environ: Mapping[str, str]
-    folder: str
+    cwd: str
     cgroup: str = ""
     mounts: str = ""
-    resolver: str = ""
+    resolv_conf: str = ""
 
 
-def launch_of(process: Process, config: ServerConfig) -> pb.Launch | None:
+def detect_launch_info(process: ProcessInfo, config: ServerConfig) -> pb.Launch | None:
     """Return how a member was started, or None if it is embedded in another program."""
-    program, *arguments = process.arguments or [""]
-    if not program.endswith(("kvorum", "etcd", "kvorum/__main__.py")):
+    executable, *arguments = process.arguments or [""]
+    if not executable.endswith(("kvorum", "etcd", "kvorum/__main__.py")):
         return None
-    launch = _supervisor(process)
+    launch = _detect_supervisor(process)
     launch.member = config.name
-    launch.data_dir = os.path.join(process.folder, config.data_dir)
-    home = os.path.dirname(launch.data_dir)
-    launch.has_tokens = os.path.exists(os.path.join(home, "kvorumctl.env"))
+    launch.data_dir = os.path.join(process.cwd, config.data_dir)
+    base_dir = os.path.dirname(launch.data_dir)
+    launch.has_tokens = os.path.exists(os.path.join(base_dir, "kvorumctl.env"))
     if launch.by == pb.Launch.TERMINAL:
         launch.pid = process.pid
         if arguments[:1] == ["up"]:
             # The other flags matter only at the first start, and a join token is a secret.
-            launch.command = shlex.join([*_program(process), "up", "--data-dir", home])
+            launch.command = shlex.join(
+                [*_get_executable_argv(process), "up", "--data-dir", base_dir]
+            )
         else:
-            launch.command = _command(process, config)
+            launch.command = _build_start_command(process, config)
     return launch
 
 
-def _supervisor(process: Process) -> pb.Launch:
+def _detect_supervisor(process: ProcessInfo) -> pb.Launch:
     environ = process.environ
     # Terminals and other programs also run in containers and in services. Those can only restart
     # the member if it is their main process.
-    is_first = process.parent == 0 or (process.parent == 1 and process.pid < _FIRST_PROCESSES)
-    if is_first and "KUBERNETES_SERVICE_HOST" in environ:
-        space = re.search(r"^search ([\w-]+)\.svc\.", process.resolver, re.MULTILINE)
+    is_container_main = process.parent_pid == 0 or (
+        process.parent_pid == 1 and process.pid < _CONTAINER_MAIN_PID_LIMIT
+    )
+    if is_container_main and "KUBERNETES_SERVICE_HOST" in environ:
+        namespace = re.search(r"^search ([\w-]+)\.svc\.", process.resolv_conf, re.MULTILINE)
         pod = environ.get("POD_NAME") or environ.get("HOSTNAME") or socket.gethostname()
-        return pb.Launch(by=pb.Launch.KUBERNETES, name=pod, namespace=space[1] if space else "")
-    found = re.search(r"/(overlay-)?containers/([0-9a-f]{12})[0-9a-f]{52}/", process.mounts)
-    if is_first and found:
-        return pb.Launch(by=pb.Launch.PODMAN if found[1] else pb.Launch.DOCKER, name=found[2])
+        return pb.Launch(
+            by=pb.Launch.KUBERNETES, name=pod, namespace=namespace[1] if namespace else ""
+        )
+    container = re.search(r"/(overlay-)?containers/([0-9a-f]{12})[0-9a-f]{52}/", process.mounts)
+    if is_container_main and container:
+        return pb.Launch(
+            by=pb.Launch.PODMAN if container[1] else pb.Launch.DOCKER, name=container[2]
+        )
     unit = re.search(r"/([^/\n]+\.service)$", process.cgroup, re.MULTILINE)
     is_main = environ.get("SYSTEMD_EXEC_PID") == str(process.pid) or (
         "SYSTEMD_EXEC_PID" not in environ  # before systemd 248
         and "INVOCATION_ID" in environ
-        and str(process.parent) == environ.get("MANAGERPID", "1")
+        and str(process.parent_pid) == environ.get("MANAGERPID", "1")
     )
     if unit and is_main:
-        by = pb.Launch.SYSTEMD_USER if "/user@" in process.cgroup else pb.Launch.SYSTEMD
-        return pb.Launch(by=by, name=unit[1].removesuffix(".service"))
+        supervisor = pb.Launch.SYSTEMD_USER if "/user@" in process.cgroup else pb.Launch.SYSTEMD
+        return pb.Launch(by=supervisor, name=unit[1].removesuffix(".service"))
     return pb.Launch(by=pb.Launch.TERMINAL)
 
 
-def _program(process: Process) -> list[str]:
-    program = os.path.normpath(os.path.join(process.folder, process.arguments[0]))
-    if program.endswith(".py"):
+def _get_executable_argv(process: ProcessInfo) -> list[str]:
+    executable = os.path.normpath(os.path.join(process.cwd, process.arguments[0]))
+    if executable.endswith(".py"):
         return [sys.executable, "-m", "kvorum"]
-    name = os.path.basename(program)
-    is_on_path = shutil.which(name, path=process.environ.get("PATH", "")) == program
-    return [name if is_on_path else program]
+    name = os.path.basename(executable)
+    is_on_path = shutil.which(name, path=process.environ.get("PATH", "")) == executable
+    return [name if is_on_path else executable]
 
 
-def _command(process: Process, config: ServerConfig) -> str:
+def _build_start_command(process: ProcessInfo, config: ServerConfig) -> str:
     """Return the command line with its variables, or an empty string if it contains a secret."""
     # Repeating this flag would remove all other members from the cluster.
-    forces = re.compile("force.new.cluster", re.IGNORECASE).search
-    arguments = [word for word in process.arguments[1:] if not forces(word)]
+    forces_new_cluster = re.compile("force.new.cluster", re.IGNORECASE).search
+    arguments = [argument for argument in process.arguments[1:] if not forces_new_cluster(argument)]
     variables = {
         name: value
         for name, value in sorted(process.environ.items())
-        if re.fullmatch(r"ETCD_\w+", name, re.ASCII) and not forces(name)
+        if re.fullmatch(r"ETCD_\w+", name, re.ASCII) and not forces_new_cluster(name)
     }
-    if masked_arguments(arguments) != arguments or any(
-        masked(name, value) != value for name, value in variables.items()
+    if redact_arguments(arguments) != arguments or any(
+        redact_setting(name, value) != value for name, value in variables.items()
     ):
         return ""
-    words = [f"{name}={shlex.quote(value)}" for name, value in variables.items()]
-    command = " ".join([*words, shlex.join([*_program(process), *arguments])])
+    assignments = [f"{name}={shlex.quote(value)}" for name, value in variables.items()]
+    command = " ".join([*assignments, shlex.join([*_get_executable_argv(process), *arguments])])
     paths = (value for name, value in vars(config).items() if name.endswith(("_file", "_dir")))
     if all(os.path.isabs(path) for path in paths if path):
         return command
-    return f"cd {shlex.quote(process.folder)} && {command}"
+    return f"cd {shlex.quote(process.cwd)} && {command}"
 
 
-def _text(path: str) -> str:
+def _read_text_or_empty(path: str) -> str:
     try:
         return Path(path).read_text(errors="replace")
     except OSError:
         return ""
 
 
-def read_launches(member_dir: str) -> list[pb.MemberReport]:
+def read_launch_info_file(member_dir: str) -> list[pb.MemberReport]:
     """Return what a member has stored, its own report last. A damaged file counts as empty.
 
     Only that last report has a command, and only if this user or root owns the file. Anybody else
@@ -151,89 +159,99 @@ def read_launches(member_dir: str) -> list[pb.MemberReport]:
     except (OSError, DecodeError):
         return []
     for report in reports[:-1] if is_trusted else reports:
-        validate(report)
+        sanitize_member_report(report)
     return reports
 
 
-class Launches:
+class LaunchInfoTracker:
     """The launches of this member and of the others. They are found by peer URL, because a member
     that joins again keeps its URLs but gets a new ID."""
 
-    def __init__(self, known: Known, others: Others) -> None:
-        self.own: pb.Launch | None = None
-        self._known = known
-        self._others = others
-        self._kept: list[pb.MemberReport] = []
+    def __init__(self, context: SidecarContext, peers: PeerClient) -> None:
+        self.local: pb.Launch | None = None
+        self._context = context
+        self._peers = peers
+        self._peer_reports: list[pb.MemberReport] = []
         self._connected: set[int] = set()
-        self._unasked: set[int] = set()
-        self._news = asyncio.Event()
+        self._pending_peers: set[int] = set()
+        self._wakeup = asyncio.Event()
 
     def observe(self, connected: Iterable[int]) -> None:
         """Record which members are connected. One that was away may have been restarted."""
-        now = set(connected)
-        self._unasked = (self._unasked | (now - self._connected)) & now
-        self._connected = now
-        if self._unasked:
-            self._news.set()
+        current = set(connected)
+        self._pending_peers = (self._pending_peers | (current - self._connected)) & current
+        self._connected = current
+        if self._pending_peers:
+            self._wakeup.set()
 
-    def of(self, member: ClusterMember) -> pb.Launch | None:
+    def get(self, member: ClusterMember) -> pb.Launch | None:
         """Return how another member was last started, if that is known."""
-        for kept in reversed(self._kept):
-            if kept.id == member.id or set(kept.peer_urls) & set(member.peer_urls):
-                return kept.launch
+        for report in reversed(self._peer_reports):
+            if report.id == member.id or set(report.peer_urls) & set(member.peer_urls):
+                return report.launch
         return None
 
-    async def follow(self) -> None:
+    async def run(self) -> None:
         """Keep the launches up to date, until the sidecar exits."""
-        config = self._known.config
-        pid, parent, arguments = await self._known.server.ask("process")
-        files = map(_text, ("/proc/self/cgroup", "/proc/self/mountinfo", "/etc/resolv.conf"))
+        config = self._context.config
+        pid, parent_pid, arguments = await self._context.server.request("process")
+        files = map(
+            _read_text_or_empty, ("/proc/self/cgroup", "/proc/self/mountinfo", "/etc/resolv.conf")
+        )
         # The sidecar has inherited everything else from the member's process.
-        process = Process(pid, parent, arguments, os.environ, os.getcwd(), *files)
-        self.own = launch_of(process, config)
+        process = ProcessInfo(pid, parent_pid, arguments, os.environ, os.getcwd(), *files)
+        self.local = detect_launch_info(process, config)
         # Without the dashboard, sidecars run only when needed, and asking would start them all.
-        if self.own is None or config.ui == "off":
+        if self.local is None or config.ui == "off":
             return
-        stored = await asyncio.to_thread(read_launches, config.member_dir)
-        self._kept = stored[:-1]
+        stored = await asyncio.to_thread(read_launch_info_file, config.member_dir)
+        self._peer_reports = stored[:-1]
         while True:
-            me = self._known.find(self._known.member)
-            reports = [*self._kept, _report(me, self.own)]
+            local_member = self._context.get_member(self._context.member_id)
+            reports = [*self._peer_reports, _build_member_report(local_member, self.local)]
             if reports != stored:
-                await asyncio.to_thread(_store, config.member_dir, reports)
+                await asyncio.to_thread(_write_launch_info_file, config.member_dir, reports)
                 stored = reports
-            await self._news.wait()
-            self._news.clear()
-            await asyncio.gather(*map(self._ask, list(self._unasked)))
+            await self._wakeup.wait()
+            self._wakeup.clear()
+            await asyncio.gather(*map(self._fetch_from_peer, list(self._pending_peers)))
 
-    async def _ask(self, member: int) -> None:
+    async def _fetch_from_peer(self, member: int) -> None:
         request = pb.MembersRequest(local=True)
-        heard = await self._others.ask_one(MemberID(member), "Members", request, pb.MembersResponse)
-        if heard is None or (heard.answer is None and heard.silence != OF_ETCD):
+        result = await self._peers.query_peer(
+            MemberID(member), "Members", request, pb.MembersResponse
+        )
+        if result is None or (result.response is None and result.error != ETCD_MEMBER_REASON):
             return  # the next report causes another attempt
-        self._unasked.discard(member)
-        reports = heard.answer.members if heard.answer else ()
-        self.note(heard.member, reports[0].launch if reports else pb.Launch())
+        self._pending_peers.discard(member)
+        reports = result.response.members if result.response else ()
+        self.record(result.member, reports[0].launch if reports else pb.Launch())
 
-    def note(self, member: ClusterMember, launch: pb.Launch) -> None:
+    def record(self, member: ClusterMember, launch: pb.Launch) -> None:
         """Remember what a member has just reported."""
         if launch.ByteSize():
-            launch = validated_launch(launch, member.name or launch.member)
-        if self.of(member) == launch:
+            launch = sanitize_launch_info(launch, member.name or launch.member)
+        if self.get(member) == launch:
             return
-        self._news.set()
+        self._wakeup.set()
         urls = set(member.peer_urls)
-        rest = [one for one in self._kept if one.id != member.id and not urls & {*one.peer_urls}]
-        self._kept = [*rest, _report(member, launch)][-MAX_KEPT:]
+        other_reports = [
+            report
+            for report in self._peer_reports
+            if report.id != member.id and not urls & {*report.peer_urls}
+        ]
+        self._peer_reports = [*other_reports, _build_member_report(member, launch)][
+            -MAX_STORED_MEMBERS:
+        ]
 
 
-def _report(member: ClusterMember, launch: pb.Launch) -> pb.MemberReport:
+def _build_member_report(member: ClusterMember, launch: pb.Launch) -> pb.MemberReport:
     return pb.MemberReport(id=member.id, peer_urls=member.peer_urls, launch=launch)
 
 
-def _store(member_dir: str, reports: list[pb.MemberReport]) -> None:
-    half = Path(member_dir, f"{FILE_NAME}.part")
+def _write_launch_info_file(member_dir: str, reports: list[pb.MemberReport]) -> None:
+    temp_path = Path(member_dir, f"{FILE_NAME}.part")
     # If the disk is full, the launches are still in memory.
     with suppress(OSError):
-        half.write_bytes(pb.MembersResponse(members=reports).SerializeToString())
-        half.replace(half.with_name(FILE_NAME))
+        temp_path.write_bytes(pb.MembersResponse(members=reports).SerializeToString())
+        temp_path.replace(temp_path.with_name(FILE_NAME))

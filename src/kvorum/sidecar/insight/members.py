@@ -10,257 +10,278 @@ from typing import Any, Final
 from kvorum.common.jsontext import parse_json
 from kvorum.common.pb import insightpb as pb
 from kvorum.common.types import MemberID
-from kvorum.member.alarm import alarm_name
-from kvorum.member.ipc.lastwords import decode_words
-from kvorum.member.ipc.observed import Status
+from kvorum.member.alarm import get_alarm_name
+from kvorum.member.ipc.lastwords import decode_exit_report
+from kvorum.member.ipc.observed import ServerStatus
 from kvorum.member.membership import ClusterMember
-from kvorum.sidecar.insight.insight import Insight
-from kvorum.sidecar.insight.lastwords import as_message, assign_last_words
-from kvorum.sidecar.insight.others import OF_ETCD, PATIENCE, Heard
-from kvorum.sidecar.insight.questions import Question
+from kvorum.sidecar.insight.insight import InsightService
+from kvorum.sidecar.insight.lastwords import attach_exit_reports, exit_report_to_proto
+from kvorum.sidecar.insight.others import ETCD_MEMBER_REASON, PEER_TIMEOUT_SECONDS, PeerResult
+from kvorum.sidecar.insight.questions import InsightHandler
 from kvorum.sidecar.insight.rules.advice import NEVER_STARTED
-from kvorum.sidecar.insight.rules.scene import settled
-from kvorum.sidecar.insight.rules.validation import validate
-from kvorum.sidecar.insight.traffic_past import quantile
+from kvorum.sidecar.insight.rules.scene import reconcile_member_reports
+from kvorum.sidecar.insight.rules.validation import sanitize_member_report
+from kvorum.sidecar.insight.traffic_past import estimate_latency_quantile
 from kvorum.version import ETCD_VERSION, VERSION
 
 RELEASE: Final = f"kvorum {VERSION}"
-RECENT: Final = 20.0
+LATENCY_WINDOW_SECONDS: Final = 20.0
 """Seconds. Older calls are not included in the current latency."""
-LATELY: Final = 0.8
+LINK_LIVENESS_SECONDS: Final = 0.8
 """Seconds without a heartbeat, or a response to one, after which a link no longer counts as live.
-It is less than `PATIENCE`, so a member that froze before a probe is not live after it."""
+It is less than `PEER_TIMEOUT_SECONDS`, so a member that froze before a probe is not live after it."""
 
 
-class MembersQuestion(Question):
+class MembersHandler(InsightHandler):
     """The member that receives the request adds what a member cannot know about itself: how far it
     is behind, how much its clock differs, and why it is not responding."""
 
     method = "Members"
-    request = pb.MembersRequest
-    for_others = True
+    request_type = pb.MembersRequest
+    allows_peer_requests = True
 
-    def __init__(self, insight: Insight) -> None:
+    def __init__(self, insight: InsightService) -> None:
         super().__init__(insight)
-        self._probes: dict[MemberID, asyncio.Task[Heard]] = {}
+        self._probes: dict[MemberID, asyncio.Task[PeerResult]] = {}
 
-    def _probe(self, other: ClusterMember) -> asyncio.Future[Heard]:
+    def _probe_peer(self, peer: ClusterMember) -> asyncio.Future[PeerResult]:
         """Return the result of a probe of another member. Concurrent requests share one."""
-        probe = self._probes.get(other.id)
+        probe = self._probes.get(peer.id)
         if probe is None:
-            probe = self.known.loop.create_task(self.insight.others.probe(other))
-            self._probes[other.id] = probe
-            probe.add_done_callback(lambda _: self._probes.pop(other.id))
+            probe = self.context.loop.create_task(self.insight.peers.probe(peer))
+            self._probes[peer.id] = probe
+            probe.add_done_callback(lambda _: self._probes.pop(peer.id))
         return asyncio.shield(probe)
 
-    async def here(self, request: pb.MembersRequest) -> pb.MembersResponse:
-        self.insight.disk.begin()
-        probes = await asyncio.gather(*map(self._probe, self.known.others()))
-        report, _ = await self._report(probes)
+    async def handle_local(self, request: pb.MembersRequest) -> pb.MembersResponse:
+        self.insight.disk.start_refresh()
+        probes = await asyncio.gather(*map(self._probe_peer, self.context.list_peers()))
+        report, _ = await self._build_local_report(probes)
         if request.HasField("clock"):
-            report.clock_offset = self.known.unix_time() - request.clock
+            report.clock_offset = self.context.unix_time() - request.clock
         return pb.MembersResponse(members=[report])
 
-    async def _report(self, probes: Sequence[Heard]) -> tuple[pb.MemberReport, Status]:
+    async def _build_local_report(
+        self, probes: Sequence[PeerResult]
+    ) -> tuple[pb.MemberReport, ServerStatus]:
         disk = self.insight.disk
-        await disk.look()
-        status = await self.known.status()
+        await disk.refresh()
+        status = await self.context.fetch_status()
         report = pb.MemberReport(
             release=RELEASE,
             version=ETCD_VERSION,
             certificates=disk.certificates,
-            certificates_unknown=disk.lacks_certificates,
-            links=[self._link(probe, status) for probe in probes],
+            certificates_unknown=disk.has_unread_certificates,
+            links=[self._build_link_status(probe, status) for probe in probes],
         )
-        self._describe(report, status)
-        self._measure(report, status)
+        self._add_identity_and_raft_state(report, status)
+        self._add_metrics(report, status)
         return report, status
 
-    def _link(self, probe: Heard, status: Status) -> pb.Link:
-        other = probe.member
-        connected, quiet = status.contacts.get(other.id, (False, -1.0))
+    def _build_link_status(self, probe: PeerResult, status: ServerStatus) -> pb.Link:
+        peer = probe.member
+        connected, idle_seconds = status.contacts.get(peer.id, (False, -1.0))
         return pb.Link(
-            member=other.id,
-            url=next(iter(other.peer_urls), ""),
-            reached=probe.answer is not None,
-            error=probe.silence,
+            member=peer.id,
+            url=next(iter(peer.peer_urls), ""),
+            reached=probe.response is not None,
+            error=probe.error,
             connected=connected,
-            quiet=quiet if quiet >= 0 else None,
-            live=connected and 0 <= quiet <= max(LATELY, 2 * self.known.config.tick),
+            quiet=idle_seconds if idle_seconds >= 0 else None,
+            live=connected
+            and 0
+            <= idle_seconds
+            <= max(LINK_LIVENESS_SECONDS, 2 * self.context.config.tick_seconds),
         )
 
-    def _describe(self, report: pb.MemberReport, status: Status) -> None:
+    def _add_identity_and_raft_state(self, report: pb.MemberReport, status: ServerStatus) -> None:
         """Add this member's identity and its role in the cluster."""
-        me = self.known.find(self.known.member)
-        report.id = me.id
-        report.name = me.name or self.known.config.name
-        report.client_urls.extend(me.client_urls)
-        report.peer_urls.extend(me.peer_urls)
-        if self.insight.launches.own is not None:
-            report.launch.CopyFrom(self.insight.launches.own)
+        local_member = self.context.get_member(self.context.member_id)
+        report.id = local_member.id
+        report.name = local_member.name or self.context.config.name
+        report.client_urls.extend(local_member.client_urls)
+        report.peer_urls.extend(local_member.peer_urls)
+        if self.insight.launches.local is not None:
+            report.launch.CopyFrom(self.insight.launches.local)
             report.launch.ClearField("command")
         report.integrity.MergeFromString(status.integrity)
         report.compacted = max(0, status.compacted)
-        report.state, report.learner = _state(status, me), me.is_learner
+        report.state, report.learner = _get_raft_role(status, local_member), local_member.is_learner
         report.term, report.leader = status.term, status.leader
         report.committed, report.applied = status.committed, status.applied
         report.log_term, report.log_index = status.last_entry
         for member, alarm in status.alarms:
-            report.cluster_alarms.add(member=member, name=alarm_name(alarm))
-        report.alarms.extend(one.name for one in report.cluster_alarms if one.member == me.id)
-        report.heard_words.extend(as_message(decode_words(one)) for one in status.last_words)
+            report.cluster_alarms.add(member=member, name=get_alarm_name(alarm))
+        report.alarms.extend(
+            alarm.name for alarm in report.cluster_alarms if alarm.member == local_member.id
+        )
+        report.heard_words.extend(
+            exit_report_to_proto(decode_exit_report(data)) for data in status.exit_reports
+        )
         if self.insight.backups is not None:
             report.backup.CopyFrom(self.insight.backups.report(status))
 
-    def _measure(self, report: pb.MemberReport, status: Status) -> None:
-        pulse, space = self.insight.pulse, self.insight.disk.space
-        report.started = round(self.known.started * 1000)
+    def _add_metrics(self, report: pb.MemberReport, status: ServerStatus) -> None:
+        health, space = self.insight.health, self.insight.disk.space
+        report.started = round(self.context.started_at * 1000)
         report.db_size, report.db_size_in_use = status.size, status.used
         if status.quota > 0:
             report.quota = status.quota
         if space is not None:
             report.disk_free, report.disk_size = space
-        report.memory, report.repaired = status.memory, self.insight.events.repaired
-        report.calls, report.cpu = pulse.rates()
-        answered = self._time_to_answer()
-        if answered >= 0:
-            report.call_p99 = answered
-        report.sync_history.extend(pulse.syncs.history())
+        report.memory, report.repaired = status.memory, self.insight.events.repair_count
+        report.calls, report.cpu = health.get_call_rate_and_cpu()
+        latency = self._compute_p99_latency()
+        if latency >= 0:
+            report.call_p99 = latency
+        report.sync_history.extend(health.fsync_latency.get_p99_history())
         # While a disk hangs, no sync finishes, so none is counted. Instead, use the time that the
         # current write has taken so far.
-        for name, share in (("sync_p50", 0.5), ("sync_p99", 0.99)):
-            seconds = pulse.syncs.recent(share)
-            if status.log_waits > max(seconds or 0.0, 1.0):
-                seconds = status.log_waits
+        for name, fraction in (("sync_p50", 0.5), ("sync_p99", 0.99)):
+            seconds = health.fsync_latency.get_recent_quantile(fraction)
+            if status.wal_stall_seconds > max(seconds or 0.0, 1.0):
+                seconds = status.wal_stall_seconds
             if seconds is not None:
                 setattr(report, name, seconds)
 
-    def _time_to_answer(self) -> float:
+    def _compute_p99_latency(self) -> float:
         """Return the p99 latency of recent calls in seconds, or -1 if there were none. Calls that
         wait on purpose do not count."""
-        times: dict[int, float] = {}
-        oldest = self.known.unix_time() - RECENT
-        for period in reversed(self.insight.traffic.latest()):
+        histogram: dict[int, float] = {}
+        oldest = self.context.unix_time() - LATENCY_WINDOW_SECONDS
+        for period in reversed(self.insight.traffic.get_recent_intervals()):
             if period.start < oldest:
                 break
             for bucket, calls in period.total.times.items():
-                times[bucket] = times.get(bucket, 0.0) + calls
-        return quantile(times, 0.99)
+                histogram[bucket] = histogram.get(bucket, 0.0) + calls
+        return estimate_latency_quantile(histogram, 0.99)
 
-    async def answer(self, request: pb.MembersRequest) -> pb.MembersResponse:
+    async def handle(self, request: pb.MembersRequest) -> pb.MembersResponse:
         if request.local:
-            return await self.here(request)
-        self.insight.disk.begin()
-        others = self.known.others()
-        probing = [self._probe(other) for other in others]
-        reports = await asyncio.gather(*map(self._ask, others, probing))
+            return await self.handle_local(request)
+        self.insight.disk.start_refresh()
+        peers = self.context.list_peers()
+        probes = [self._probe_peer(peer) for peer in peers]
+        reports = await asyncio.gather(*map(self._fetch_peer_report, peers, probes))
         # This comes last. Otherwise, the others would seem to be behind by the entries that were
         # committed since they responded.
-        here, status = await self._report([probe.result() for probe in probing])
-        here.clock_offset = 0.0
-        reports = settled([here, *reports])
-        assign_last_words(reports)
-        now = round(self.known.unix_time() * 1000)
+        local_report, status = await self._build_local_report([probe.result() for probe in probes])
+        local_report.clock_offset = 0.0
+        reports = reconcile_member_reports([local_report, *reports])
+        attach_exit_reports(reports)
+        now = round(self.context.unix_time() * 1000)
         for report in reports:
             if not report.silence:
                 report.last_heard = now
-                self.insight.pulse.answered(MemberID(report.id))
-        _compare(reports, status)
+                self.insight.health.mark_seen(MemberID(report.id))
+        _set_replication_lag(reports, status)
         reports.sort(key=lambda report: (report.name, report.id))
         return pb.MembersResponse(members=reports)
 
-    async def _ask(self, other: ClusterMember, probe: asyncio.Future[Heard]) -> pb.MemberReport:
+    async def _fetch_peer_report(
+        self, peer: ClusterMember, probe: asyncio.Future[PeerResult]
+    ) -> pb.MemberReport:
         """Return another member's report, or what this member knows about it if there is none."""
-        clock = self.known.unix_time()
-        heard = await self.insight.others.ask_running(
+        clock = self.context.unix_time()
+        result = await self.insight.peers.query_if_reachable(
             probe,
-            other,
+            peer,
             self.method,
             pb.MembersRequest(local=True, clock=clock),
-            answer=pb.MembersResponse,
+            response_type=pb.MembersResponse,
         )
-        probed = probe.result()
-        if heard.answer is not None and heard.answer.members:
-            report = _as_report_of(other, heard.answer.members[0])
-            self.insight.launches.note(other, report.launch)
-            report.clock_offset = _least_offset(report.clock_offset, heard.seconds)
+        probe_result = probe.result()
+        if result.response is not None and result.response.members:
+            report = _sanitize_peer_report(peer, result.response.members[0])
+            self.insight.launches.record(peer, report.launch)
+            report.clock_offset = _compute_min_clock_offset(report.clock_offset, result.duration)
         else:
-            report = self._of(other)
-            if heard.silence == OF_ETCD and not probed.silence:
+            report = self._build_fallback_report(peer)
+            if result.error == ETCD_MEMBER_REASON and not probe_result.error:
                 report.release = "etcd"
-                report.version = str((await self._get(other, "/version")).get("etcdserver", ""))
-            elif probed.answer is None:
+                report.version = str(
+                    (await self._fetch_json(peer, "/version")).get("etcdserver", "")
+                )
+            elif probe_result.response is None:
                 # Members publish their names when they start.
-                report.silence = (probed.silence or heard.silence) if other.name else NEVER_STARTED
+                report.silence = (
+                    (probe_result.error or result.error) if peer.name else NEVER_STARTED
+                )
                 return report
             report.secondhand = True
         # A probe is quick, so it shows the clock more precisely than a report does.
-        if (theirs := _time_in(probed.answer)) is not None:
-            report.clock_offset = _least_offset(theirs - probed.asked, probed.seconds)
+        if (peer_time := _parse_probe_time(probe_result.response)) is not None:
+            report.clock_offset = _compute_min_clock_offset(
+                peer_time - probe_result.sent_at, probe_result.duration
+            )
         return report
 
-    def _of(self, member: ClusterMember) -> pb.MemberReport:
+    def _build_fallback_report(self, member: ClusterMember) -> pb.MemberReport:
         """Return what this member knows about one that has not responded."""
-        heard = self.insight.pulse.last_heard(member.id)
+        last_seen = self.insight.health.get_last_seen(member.id)
         return pb.MemberReport(
             id=member.id,
             name=member.name or f"{member.id:x}",
             client_urls=member.client_urls,
             peer_urls=member.peer_urls,
-            launch=self.insight.launches.of(member),
+            launch=self.insight.launches.get(member),
             learner=member.is_learner,
-            last_heard=None if heard is None else round(heard * 1000),
+            last_heard=None if last_seen is None else round(last_seen * 1000),
         )
 
-    async def _get(self, member: ClusterMember, path: str) -> dict[str, Any]:
+    async def _fetch_json(self, member: ClusterMember, path: str) -> dict[str, Any]:
         """Return the JSON object at a path of another member, or an empty one if there is none."""
         for url in member.peer_urls:
-            _, body, _ = await self.known.server.ask("http", url, path, b"", PATIENCE)
+            _, body, _ = await self.context.server.request(
+                "http", url, path, b"", PEER_TIMEOUT_SECONDS
+            )
             try:
-                found = parse_json(body)
+                parsed = parse_json(body)
             except ValueError:
                 continue
-            if isinstance(found, dict):
-                return found
+            if isinstance(parsed, dict):
+                return parsed
         return {}
 
 
-def _time_in(probed: bytes | None) -> float | None:
+def _parse_probe_time(body: bytes | None) -> float | None:
     """Return the Unix time in the response to a probe, or None if there is none."""
     try:
-        return datetime.fromisoformat(parse_json(probed or b"")["Now"]).timestamp()
+        return datetime.fromisoformat(parse_json(body or b"")["Now"]).timestamp()
     except (ValueError, TypeError, KeyError):
         return None
 
 
-def _least_offset(seen: float, seconds: float) -> float:
+def _compute_min_clock_offset(observed_offset: float, round_trip: float) -> float:
     """Return the minimum difference between another clock and this one. The other clock was read at
-    some time during the ``seconds`` after this one, and was ahead by ``seen``. The exact time is
+    some time during the ``round_trip`` after this one, and was ahead by ``observed_offset``. The exact time is
     unknown, because connecting or loading modules may have taken most of it."""
-    return sorted((seen - seconds, 0.0, seen))[1]
+    return sorted((observed_offset - round_trip, 0.0, observed_offset))[1]
 
 
-def _compare(reports: list[pb.MemberReport], status: Status) -> None:
+def _set_replication_lag(reports: list[pb.MemberReport], status: ServerStatus) -> None:
     """Set how far each member is behind the one that has committed the most. If a member has not
     responded, the leader knows which entries it has."""
     committed = max(report.committed for report in reports)
     for report in reports:
         # Until a member has responded to this leader, its position is unknown.
-        has = report.applied or status.matches.get(MemberID(report.id))
-        if has:
-            report.behind = max(0, committed - has)
+        index = report.applied or status.match_indexes.get(MemberID(report.id))
+        if index:
+            report.behind = max(0, committed - index)
 
 
-def _as_report_of(member: ClusterMember, report: pb.MemberReport) -> pb.MemberReport:
+def _sanitize_peer_report(member: ClusterMember, report: pb.MemberReport) -> pb.MemberReport:
     """Validate a report. Who has sent it is known from the member list, whatever it claims."""
     report.id, report.name = member.id, member.name or f"{member.id:x}"
     report.client_urls[:], report.peer_urls[:] = member.client_urls, member.peer_urls
-    return validate(report)
+    return sanitize_member_report(report)
 
 
-def _state(status: Status, me: ClusterMember) -> pb.MemberReport.State.ValueType:
+def _get_raft_role(
+    status: ServerStatus, local_member: ClusterMember
+) -> pb.MemberReport.State.ValueType:
     if status.is_leader:
         return pb.MemberReport.LEADER
-    if me.is_learner:
+    if local_member.is_learner:
         return pb.MemberReport.LEARNER
     return pb.MemberReport.FOLLOWER if status.leader else pb.MemberReport.CANDIDATE

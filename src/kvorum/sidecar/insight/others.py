@@ -1,6 +1,6 @@
 """Requests between members, over HTTP on their peer addresses.
 
-The path is `PATH` followed by the name of the method. The request and the response are the method's
+The path is `INSIGHT_PATH_PREFIX` followed by the name of the method. The request and the response are the method's
 messages. etcd members return status 404, and are reported as unavailable.
 """
 
@@ -15,141 +15,162 @@ from google.protobuf.message import DecodeError, Message
 
 from kvorum.common.errors import EtcdError
 from kvorum.common.types import MemberID
-from kvorum.member.ipc.peers import NO_RESPONSE, PATH
+from kvorum.member.ipc.peers import INSIGHT_PATH_PREFIX, NO_RESPONSE_TEMPLATE
 from kvorum.member.membership import ClusterMember
-from kvorum.sidecar.insight.known import Known
+from kvorum.sidecar.insight.known import SidecarContext
 
-PATIENCE: Final = 1.0
+PEER_TIMEOUT_SECONDS: Final = 1.0
 """Timeout of a request to another member in seconds. The operator waits for the slowest member."""
-FIRST_PATIENCE: Final = 5.0
+FIRST_REQUEST_TIMEOUT_SECONDS: Final = 5.0
 """Timeout of the first request in seconds. It is longer because the other member may have to start
 its sidecar first."""
-PROBING: Final = "/raft/probing"
+PROBE_PATH: Final = "/raft/probing"
 """The path at which every member's server process, and etcd, tells the time."""
-STALLED: Final = 1.5
+STALL_FACTOR: Final = 1.5
 """If a timeout takes this many times as long as it should, this member itself was not running."""
-OF_ETCD: Final = "an etcd member"
+ETCD_MEMBER_REASON: Final = "an etcd member"
 """The reason that is reported for members that run but do not support the method."""
 
 
-class Heard(NamedTuple):
-    """A member's response, and the ``seconds`` that it took. If there is none, ``silence`` has the
-    reason. For probes, ``asked`` is the Unix time of the request."""
+class PeerResult(NamedTuple):
+    """A member's response, and the ``duration`` that it took. If there is none, ``error`` has the
+    reason. For probes, ``sent_at`` is the Unix time of the request."""
 
     member: ClusterMember
-    answer: Any = None
-    silence: str = ""
-    seconds: float = 0.0
-    asked: float = 0.0
+    response: Any = None
+    error: str = ""
+    duration: float = 0.0
+    sent_at: float = 0.0
 
 
-class Others:
+class PeerClient:
     """Sends requests to all other members at the same time."""
 
-    def __init__(self, known: Known) -> None:
-        self._known = known
-        self._asked: set[MemberID] = set()
+    def __init__(self, context: SidecarContext) -> None:
+        self._context = context
+        self._contacted: set[MemberID] = set()
 
-    async def ask(self, method: str, request: Message, answer: type[Message]) -> list[Heard]:
-        """Send ``request`` to all other members. ``answer`` is the type of their responses. This
-        takes at most `PATIENCE` seconds, or `FIRST_PATIENCE` the first time. Errors are returned as
-        ``silence``."""
+    async def query_all_peers(
+        self, method: str, request: Message, response_type: type[Message]
+    ) -> list[PeerResult]:
+        """Send ``request`` to all other members. ``response_type`` is the type of their responses. This
+        takes at most `PEER_TIMEOUT_SECONDS` seconds, or `FIRST_REQUEST_TIMEOUT_SECONDS` the first time. Errors are returned as
+        ``error``."""
         body = request.SerializeToString()
-        asked = (self._ask(other, method, body, answer) for other in self._known.others())
-        return await asyncio.gather(*asked)
+        requests = (
+            self._send_request(peer, method, body, response_type)
+            for peer in self._context.list_peers()
+        )
+        return await asyncio.gather(*requests)
 
-    async def ask_one(
-        self, member: MemberID, method: str, request: Message, answer: type[Message]
-    ) -> Heard | None:
+    async def query_peer(
+        self, member: MemberID, method: str, request: Message, response_type: type[Message]
+    ) -> PeerResult | None:
         """Send ``request`` to one member. Return None if there is no such member."""
-        for other in self._known.others():
-            if other.id == member:
-                return await self._ask(other, method, request.SerializeToString(), answer)
+        for peer in self._context.list_peers():
+            if peer.id == member:
+                return await self._send_request(
+                    peer, method, request.SerializeToString(), response_type
+                )
         return None
 
-    async def probe(self, other: ClusterMember) -> Heard:
+    async def probe(self, peer: ClusterMember) -> PeerResult:
         """Check whether this member can reach another one, without involving its sidecar. The
-        answer is the body of the response. If there is neither an answer nor a ``silence``, this
+        answer is the body of the response. If there is neither an answer nor a ``reason``, this
         member was too busy to find out."""
-        began, clock = perf_counter(), self._known.unix_time()
-        asked = [asyncio.ensure_future(self._probe_at(url)) for url in other.peer_urls]
-        silence = "it has no peer URL"
+        started_at, sent_at = perf_counter(), self._context.unix_time()
+        tasks = [asyncio.ensure_future(self._probe_url(url)) for url in peer.peer_urls]
+        reason = "it has no peer URL"
         try:
-            for done in asyncio.as_completed(asked):
-                body, silence = await done
-                if not silence:
-                    return Heard(other, body, seconds=perf_counter() - began, asked=clock)
+            for done in asyncio.as_completed(tasks):
+                body, reason = await done
+                if not reason:
+                    return PeerResult(
+                        peer, body, duration=perf_counter() - started_at, sent_at=sent_at
+                    )
         finally:
-            for one in asked:
-                one.cancel()
-        is_late = perf_counter() - began > STALLED * PATIENCE
-        if is_late and silence == NO_RESPONSE.format(PATIENCE):
-            return Heard(other)
-        return Heard(other, silence=silence)
+            for task in tasks:
+                task.cancel()
+        was_stalled = perf_counter() - started_at > STALL_FACTOR * PEER_TIMEOUT_SECONDS
+        if was_stalled and reason == NO_RESPONSE_TEMPLATE.format(PEER_TIMEOUT_SECONDS):
+            return PeerResult(peer)
+        return PeerResult(peer, error=reason)
 
-    async def _probe_at(self, url: str) -> tuple[bytes, str]:
+    async def _probe_url(self, url: str) -> tuple[bytes, str]:
         try:
-            status, body, why = await self._known.server.ask("http", url, PROBING, b"", PATIENCE)
+            status, body, reason = await self._context.server.request(
+                "http", url, PROBE_PATH, b"", PEER_TIMEOUT_SECONDS
+            )
         except EtcdError as error:
             return b"", error.message
         is_member = status == 200 and b'"Now"' in body
-        return body, why or ("" if is_member else "another program responds on its port")
+        return body, reason or ("" if is_member else "another program responds on its port")
 
-    async def ask_running(
+    async def query_if_reachable(
         self,
-        probe: Awaitable[Heard],
-        other: ClusterMember,
+        probe: Awaitable[PeerResult],
+        peer: ClusterMember,
         method: str,
         request: Message,
         *,
-        answer: type[Message],
-    ) -> Heard:
-        """Send a request whose response may itself take `PATIENCE` seconds. Wait for it only if
+        response_type: type[Message],
+    ) -> PeerResult:
+        """Send a request whose response may itself take `PEER_TIMEOUT_SECONDS` seconds. Wait for it only if
         ``probe`` does not show that the member is unreachable."""
         body = request.SerializeToString()
-        asked = asyncio.ensure_future(self._ask(other, method, body, answer, extra=PATIENCE))
+        task = asyncio.ensure_future(
+            self._send_request(
+                peer, method, body, response_type, extra_timeout=PEER_TIMEOUT_SECONDS
+            )
+        )
         try:
-            found = await probe
-            return found if found.silence and not asked.done() else await asked
+            probe_result = await probe
+            return probe_result if probe_result.error and not task.done() else await task
         finally:
-            asked.cancel()
+            task.cancel()
 
-    async def _ask(
+    async def _send_request(
         self,
-        other: ClusterMember,
+        peer: ClusterMember,
         method: str,
         body: bytes,
-        answer: type[Message],
+        response_type: type[Message],
         *,
-        extra: float = 0.0,
-    ) -> Heard:
-        silence, began = "it has no peer URL", perf_counter()
-        patience = PATIENCE + extra if other.id in self._asked else FIRST_PATIENCE
+        extra_timeout: float = 0.0,
+    ) -> PeerResult:
+        reason, started_at = "it has no peer URL", perf_counter()
+        timeout = (
+            PEER_TIMEOUT_SECONDS + extra_timeout
+            if peer.id in self._contacted
+            else FIRST_REQUEST_TIMEOUT_SECONDS
+        )
         # Noted before the response, so that the longer wait happens only once if a member is down.
-        self._asked.add(other.id)
+        self._contacted.add(peer.id)
         try:
-            async with asyncio.timeout(patience):
-                for url in other.peer_urls:
-                    status, reply, silence = await self._known.server.ask(
-                        "http", url, PATH + method, body, patience
+            async with asyncio.timeout(timeout):
+                for url in peer.peer_urls:
+                    status, reply, reason = await self._context.server.request(
+                        "http", url, INSIGHT_PATH_PREFIX + method, body, timeout
                     )
                     # The member may be reachable at another URL, over another network.
-                    if not silence:
-                        heard = _heard(other, status, reply, answer)
-                        return heard._replace(seconds=perf_counter() - began)
+                    if not reason:
+                        result = _parse_peer_response(peer, status, reply, response_type)
+                        return result._replace(duration=perf_counter() - started_at)
         except TimeoutError:
-            silence = NO_RESPONSE.format(patience)
+            reason = NO_RESPONSE_TEMPLATE.format(timeout)
         except EtcdError as error:
-            silence = error.message
-        return Heard(other, silence=silence)
+            reason = error.message
+        return PeerResult(peer, error=reason)
 
 
-def _heard(other: ClusterMember, status: int, body: bytes, answer: type[Message]) -> Heard:
+def _parse_peer_response(
+    peer: ClusterMember, status: int, body: bytes, response_type: type[Message]
+) -> PeerResult:
     if status == 404:
-        return Heard(other, silence=OF_ETCD)
+        return PeerResult(peer, error=ETCD_MEMBER_REASON)
     if status != 200:
-        return Heard(other, silence=f"HTTP status {status}")
+        return PeerResult(peer, error=f"HTTP status {status}")
     try:
-        return Heard(other, answer.FromString(body))
+        return PeerResult(peer, response_type.FromString(body))
     except DecodeError:
-        return Heard(other, silence="invalid response")
+        return PeerResult(peer, error="invalid response")

@@ -6,53 +6,53 @@ from collections import deque
 from typing import Final
 
 from kvorum.common.types import MemberID
-from kvorum.member.ipc.observed import Observed
-from kvorum.sidecar.insight.known import Known
-from kvorum.sidecar.insight.syncs import SLICE_SECONDS, SyncTimes
+from kvorum.member.ipc.observed import ActivityReport
+from kvorum.sidecar.insight.known import SidecarContext
+from kvorum.sidecar.insight.syncs import SLICE_SECONDS, FsyncLatencyTracker
 
-READINGS: Final = 10
+RATE_WINDOW_SECONDS: Final = 10
 """Rates are averages over this many seconds. Over a shorter time, they would fluctuate."""
 
 
-class Pulse:
-    """The measurements. ``syncs`` records each sync of the log."""
+class HealthTracker:
+    """The measurements. ``fsync_latency`` records each sync of the log."""
 
-    def __init__(self, known: Known) -> None:
-        self.syncs = SyncTimes()
-        self._known = known
-        self._heard: dict[MemberID, float] = {}
-        self._readings: deque[Observed] = deque(maxlen=READINGS + 1)
-        self._newest: Observed | None = None
+    def __init__(self, context: SidecarContext) -> None:
+        self.fsync_latency = FsyncLatencyTracker()
+        self._context = context
+        self._last_seen: dict[MemberID, float] = {}
+        self._samples: deque[ActivityReport] = deque(maxlen=RATE_WINDOW_SECONDS + 1)
+        self._newest: ActivityReport | None = None
 
-    def observe(self, report: Observed) -> bool:
+    def observe(self, report: ActivityReport) -> bool:
         """Record a report. Return whether a second has passed since this last returned true."""
         self._newest = report
-        for seconds in report.syncs:
-            self.syncs.observe(seconds)
+        for seconds in report.fsync_durations:
+            self.fsync_latency.observe(seconds)
         # When a connection breaks, the time that was recorded last is kept.
-        self._heard.update((MemberID(one), report.time) for one in report.connected)
+        self._last_seen.update((MemberID(member_id), report.time) for member_id in report.connected)
         # The clock may have been set back.
-        if self._readings and 0 <= report.time - self._readings[-1].time < 0.9 * SLICE_SECONDS:
+        if self._samples and 0 <= report.time - self._samples[-1].time < 0.9 * SLICE_SECONDS:
             return False
-        self._readings.append(report)
-        self.syncs.end_slice()
+        self._samples.append(report)
+        self.fsync_latency.rotate_histogram()
         return True
 
-    def last_heard(self, member: MemberID) -> float | None:
+    def get_last_seen(self, member: MemberID) -> float | None:
         """Return the Unix time at which the connection to another member last worked, or None if it
         has not worked since this member started."""
-        return self._heard.get(member)
+        return self._last_seen.get(member)
 
-    def answered(self, member: MemberID) -> None:
+    def mark_seen(self, member: MemberID) -> None:
         """Record that another member has just responded."""
-        self._heard[member] = self._known.unix_time()
+        self._last_seen[member] = self._context.unix_time()
 
-    def rates(self) -> tuple[float, float]:
+    def get_call_rate_and_cpu(self) -> tuple[float, float]:
         """Return the calls per second, and the share of one CPU core that the server process
         uses."""
-        now = self._newest
-        if now is None:
+        newest = self._newest
+        if newest is None:
             return 0.0, 0.0
-        before = self._readings[0]
-        seconds = max(now.time - before.time, 0.001)
-        return (now.calls - before.calls) / seconds, (now.cpu - before.cpu) / seconds
+        oldest = self._samples[0]
+        seconds = max(newest.time - oldest.time, 0.001)
+        return (newest.calls - oldest.calls) / seconds, (newest.cpu - oldest.cpu) / seconds

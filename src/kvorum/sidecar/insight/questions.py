@@ -10,135 +10,139 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
 from google.protobuf.message import Message
 
-from kvorum.sidecar.insight.audience import Audience, shown_to
-from kvorum.sidecar.insight.others import Heard
+from kvorum.sidecar.insight.audience import AccessLevel, redact_message
+from kvorum.sidecar.insight.others import PeerResult
 
 if TYPE_CHECKING:
-    from kvorum.sidecar.insight.insight import Insight
+    from kvorum.sidecar.insight.insight import InsightService
 
 T = TypeVar("T")
-Stepwise = Generator[None, None, T]
+CooperativeTask = Generator[None, None, T]
 """Creates a response. Other requests can be handled at each ``yield``."""
 
-MOST: Final = 1000
+MAX_ROWS: Final = 1000
 """Maximum number of rows in a response, even if the request has a higher limit."""
-MAX_BYTES: Final = 1 << 20
+MAX_RESPONSE_BYTES: Final = 1 << 20
 """Maximum size of all keys in a response, and also of all values, in bytes. A response has at least
 one row, even if that row is larger."""
-PIECE: Final = 0.01
+TIME_SLICE_SECONDS: Final = 0.01
 """Seconds after which other requests get a turn."""
 
 
-def bounded(limit: int, usual: int) -> int:
-    """Return the number of rows for a request's ``limit``. ``usual`` is the default."""
-    return min(limit, MOST) if limit > 0 else usual
+def clamp_limit(limit: int, default: int) -> int:
+    """Return the number of rows for a request's ``limit``. ``default`` is the default."""
+    return min(limit, MAX_ROWS) if limit > 0 else default
 
 
-async def in_turns(steps: Stepwise[T]) -> T:
+async def run_in_time_slices(steps: CooperativeTask[T]) -> T:
     """Run a generator to its end, and return its result."""
     while True:
-        until = perf_counter() + PIECE
+        deadline = perf_counter() + TIME_SLICE_SECONDS
         try:
-            while perf_counter() < until:
+            while perf_counter() < deadline:
                 next(steps)
-        except StopIteration as end:
-            return end.value  # type: ignore[no-any-return]
+        except StopIteration as stop:
+            return stop.value  # type: ignore[no-any-return]
         await asyncio.sleep(0)
 
 
-class Question(ABC):
-    """Answers one ``method``. Other members may send requests if ``for_others`` is set, although
+class InsightHandler(ABC):
+    """Answers one ``method``. Other members may send requests if ``allows_peer_requests`` is set, although
     their permissions are not checked."""
 
     method: ClassVar[str]
-    request: ClassVar[type[Message]]
-    for_others: ClassVar[bool] = False
-    audience: ClassVar[Audience] = Audience.USERS
+    request_type: ClassVar[type[Message]]
+    allows_peer_requests: ClassVar[bool] = False
+    access_level: ClassVar[AccessLevel] = AccessLevel.USERS
     """What users other than root may see, if they may call the method."""
 
-    def __init__(self, insight: Insight) -> None:
+    def __init__(self, insight: InsightService) -> None:
         self.insight = insight
-        self.known = insight.known
+        self.context = insight.context
 
     @abstractmethod
-    async def here(self, request: Any) -> Message:
+    async def handle_local(self, request: Any) -> Message:
         """Return what this member knows, without querying others."""
 
-    async def answer(self, request: Any) -> Message:
+    async def handle(self, request: Any) -> Message:
         """Return the complete response."""
-        return await self.here(request)
+        return await self.handle_local(request)
 
-    async def overview(self, request: Any) -> Message:
+    async def build_public_response(self, request: Any) -> Message:
         """Return what every user may see. Only ``local`` can be set in the request."""
-        found = await self.answer(request)
-        shown_to(Audience.USERS, found)
-        return found
+        response = await self.handle(request)
+        redact_message(AccessLevel.USERS, response)
+        return response
 
-    def part(self, request: Any, overview: Any) -> Message:
+    def filter_public_response(self, request: Any, public_response: Any) -> Message:
         """Return the part of the shared overview that a request asks for."""
-        return overview  # type: ignore[no-any-return]
+        return public_response  # type: ignore[no-any-return]
 
 
-class Gathered(Question):
+class FanOutHandler(InsightHandler):
     """A method that merges the responses of all members, unless the request has ``local``."""
 
-    for_others = True
+    allows_peer_requests = True
 
     @abstractmethod
-    def joined(self, request: Any, answers: Sequence[Any]) -> Message:
+    def merge_responses(self, request: Any, responses: Sequence[Any]) -> Message:
         """Merge the responses of the members. This member's response is first."""
 
-    def together(self, request: Any, here: Any, others: Sequence[Heard]) -> Message:
+    def merge_peer_results(
+        self, request: Any, local_response: Any, results: Sequence[PeerResult]
+    ) -> Message:
         """Merge this member's response with the others, and list the members that did not respond,
         if the message has a field for them."""
-        heard = [one.answer for one in others if one.answer is not None]
-        found = self.joined(request, [here, *heard])
-        silent: Any = getattr(found, "silent", None)
-        for one in others if silent is not None else ():
-            if one.answer is None:
-                name = one.member.name or f"{one.member.id:x}"
-                silent.add(member=one.member.id, name=name, reason=one.silence)
-        return found
+        responses = [result.response for result in results if result.response is not None]
+        response = self.merge_responses(request, [local_response, *responses])
+        silent: Any = getattr(response, "silent", None)
+        for result in results if silent is not None else ():
+            if result.response is None:
+                name = result.member.name or f"{result.member.id:x}"
+                silent.add(member=result.member.id, name=name, reason=result.error)
+        return response
 
-    async def answer(self, request: Any) -> Message:
-        here = await self.here(request)
+    async def handle(self, request: Any) -> Message:
+        local_response = await self.handle_local(request)
         if request.local:
-            return here
-        to_others = type(request)()
-        to_others.CopyFrom(request)
+            return local_response
+        peer_request = type(request)()
+        peer_request.CopyFrom(request)
         # Otherwise, each of them would query all others in turn.
-        to_others.local = True
-        others = await self.insight.others.ask(self.method, to_others, type(here))
-        return self.together(request, here, others)
+        peer_request.local = True
+        results = await self.insight.peers.query_all_peers(
+            self.method, peer_request, type(local_response)
+        )
+        return self.merge_peer_results(request, local_response, results)
 
 
-def questions(insight: Insight) -> dict[str, Question]:
+def create_handlers(insight: InsightService) -> dict[str, InsightHandler]:
     """Return the objects that implement the methods, by method name."""
     # These modules import the classes above.
-    from kvorum.sidecar.insight.backups import BackupsQuestion
-    from kvorum.sidecar.insight.diagnose import DiagnoseQuestion
-    from kvorum.sidecar.insight.event_list import EventsQuestion
-    from kvorum.sidecar.insight.held import HeldQuestion
-    from kvorum.sidecar.insight.members import MembersQuestion
-    from kvorum.sidecar.insight.rights import RightsQuestion, SeenQuestion
-    from kvorum.sidecar.insight.space_answer import SpaceQuestion
-    from kvorum.sidecar.insight.traffic_answer import TrafficQuestion
-    from kvorum.sidecar.insight.tree import TreeQuestion
-    from kvorum.sidecar.insight.versions import VersionsQuestion
-    from kvorum.sidecar.insight.written import WritersQuestion
+    from kvorum.sidecar.insight.backups import BackupsHandler
+    from kvorum.sidecar.insight.diagnose import DiagnoseHandler
+    from kvorum.sidecar.insight.event_list import EventsHandler
+    from kvorum.sidecar.insight.held import LeasesAndLocksHandler
+    from kvorum.sidecar.insight.members import MembersHandler
+    from kvorum.sidecar.insight.rights import PermissionsHandler, UserLastSeenHandler
+    from kvorum.sidecar.insight.space_answer import SpaceUsageHandler
+    from kvorum.sidecar.insight.traffic_answer import TrafficHandler
+    from kvorum.sidecar.insight.tree import KeyTreeHandler
+    from kvorum.sidecar.insight.versions import KeyHistoryHandler
+    from kvorum.sidecar.insight.written import RevisionAuthorsHandler
 
-    kinds: tuple[type[Question], ...] = (
-        MembersQuestion,
-        DiagnoseQuestion,
-        EventsQuestion,
-        TrafficQuestion,
-        SpaceQuestion,
-        TreeQuestion,
-        VersionsQuestion,
-        WritersQuestion,
-        HeldQuestion,
-        RightsQuestion,
-        SeenQuestion,
-        BackupsQuestion,
+    handler_types: tuple[type[InsightHandler], ...] = (
+        MembersHandler,
+        DiagnoseHandler,
+        EventsHandler,
+        TrafficHandler,
+        SpaceUsageHandler,
+        KeyTreeHandler,
+        KeyHistoryHandler,
+        RevisionAuthorsHandler,
+        LeasesAndLocksHandler,
+        PermissionsHandler,
+        UserLastSeenHandler,
+        BackupsHandler,
     )
-    return {kind.method: kind(insight) for kind in kinds}
+    return {handler_type.method: handler_type(insight) for handler_type in handler_types}

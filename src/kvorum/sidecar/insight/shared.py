@@ -6,34 +6,38 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, TypeVar
 
-FRESH: Final = 1.0
+CACHE_TTL_SECONDS: Final = 1.0
 """Seconds for which a shared result is reused."""
 
 T = TypeVar("T")
 
 
-class Shared(Generic[T]):
-    """A result that is computed at most once every `FRESH` seconds, and shared between all
+class CachedResult(Generic[T]):
+    """A result that is computed at most once every `CACHE_TTL_SECONDS` seconds, and shared between all
     callers."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, find: Callable[[], Awaitable[T]]) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, compute: Callable[[], Awaitable[T]]
+    ) -> None:
         self._loop = loop
-        self._find = find
-        self._found: asyncio.Task[T] | None = None
-        self._ended = 0.0
+        self._compute = compute
+        self._task: asyncio.Task[T] | None = None
+        self._finished_at = 0.0
 
     async def get(self) -> T:
-        if self._found is None or (self._found.done() and self._loop.time() - self._ended > FRESH):
-            self._found = self._loop.create_task(self._fill())
+        if self._task is None or (
+            self._task.done() and self._loop.time() - self._finished_at > CACHE_TTL_SECONDS
+        ):
+            self._task = self._loop.create_task(self._recompute())
         # If one caller is canceled, the others still need the result.
-        return await asyncio.shield(self._found)
+        return await asyncio.shield(self._task)
 
-    def forget(self) -> None:
+    def invalidate(self) -> None:
         """Make the next caller compute the result again, because it is known to be outdated."""
-        self._found = None
+        self._task = None
 
-    async def _fill(self) -> T:
+    async def _recompute(self) -> T:
         try:
-            return await self._find()
+            return await self._compute()
         finally:
-            self._ended = self._loop.time()
+            self._finished_at = self._loop.time()

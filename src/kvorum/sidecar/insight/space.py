@@ -15,46 +15,51 @@ from typing import Final, NamedTuple
 
 from kvorum.common.types import RevKey
 from kvorum.member.backend import Bucket
-from kvorum.member.ipc.names import prefix_of
-from kvorum.member.mvcc.kv import key_of
+from kvorum.member.ipc.names import truncate_key
+from kvorum.member.mvcc.kv import decode_key
 from kvorum.member.mvcc.reading import StoreReader
-from kvorum.member.mvcc.revision import before, is_tombstone
-from kvorum.sidecar.insight.folding import Amount, fold, parent, wholes
-from kvorum.sidecar.insight.known import Files
-from kvorum.sidecar.insight.sizes import SizeTable, StoredSize, room
-from kvorum.sidecar.insight.space_count import SizeCount
+from kvorum.member.mvcc.revision import is_tombstone, rev_lower_bound
+from kvorum.sidecar.insight.folding import (
+    ScalarSum,
+    compute_subtree_sizes,
+    get_parent_prefix,
+    merge_smallest_totals,
+)
+from kvorum.sidecar.insight.known import StoreProvider
+from kvorum.sidecar.insight.sizes import PrefixSizeTable, StorageUsage, estimate_size_on_disk
+from kvorum.sidecar.insight.space_count import SpaceUsageScan
 
-TICK: Final = 1.0
+POLL_INTERVAL_SECONDS: Final = 1.0
 """Seconds between two looks at what was written."""
-STEP: Final = 0.1
+SCAN_STEP_INTERVAL_SECONDS: Final = 0.1
 """Seconds between two steps of a count."""
-PIECE: Final = 0.01
+SCAN_STEP_SECONDS: Final = 0.01
 """Duration of a step in seconds, so that a count takes a tenth of a processor's time."""
-FIRST: Final = 10.0
+FIRST_SCAN_DELAY_SECONDS: Final = 10.0
 """Seconds between the start and the first count, because a starting member is busy."""
-REST: Final = 20.0
+IDLE_FACTOR: Final = 20.0
 """Minimum pause after a look or a count, as a multiple of the time that it took."""
-MIN_REST: Final = 60.0
+MIN_SCAN_INTERVAL_SECONDS: Final = 60.0
 
-MARKED: Final = 128
+MAX_SAMPLED_PREFIXES: Final = 128
 """Maximum number of prefixes whose earlier sizes are kept."""
-MARK: Final = 600
+PREFIX_SAMPLE_INTERVAL_SECONDS: Final = 600
 """Seconds between two records of the sizes."""
-DAY: Final = 86_400
-MINUTE: Final = 60
-MOMENT: Final = 5
+SECONDS_PER_DAY: Final = 86_400
+SECONDS_PER_MINUTE: Final = 60
+MIN_GROWTH_WINDOW_SECONDS: Final = 5
 """Shortest time in seconds over which growth is measured. A database can fill up quickly."""
 
-LARGE: Final = 64 * 1024
+LARGE_RECORD_BYTES: Final = 64 * 1024
 """Records of at least this many bytes are always counted."""
-_STEPS: Final = (1, 3, 7, 17, 41, 97, 229, 541, 1279)
+_SAMPLING_STRIDES: Final = (1, 3, 7, 17, 41, 97, 229, 541, 1279)
 """The sampling intervals: one in this many changes is looked at. These numbers are unlikely to
 coincide with a pattern in the clients' writes."""
-ENOUGH: Final = 2000
+MAX_CHANGES_PER_POLL: Final = 2000
 """Number of changes to look at after each second."""
 
 
-class Fill(NamedTuple):
+class DbSizeSample(NamedTuple):
     """The number of bytes in use in the database, and its revision, at a Unix time."""
 
     time: float
@@ -62,168 +67,203 @@ class Fill(NamedTuple):
     revision: int
 
 
-class Mark(NamedTuple):
-    """The size of each prefix at a Unix time. Prefixes that are missing had at most ``least``
+class PrefixSizeSample(NamedTuple):
+    """The size of each prefix at a Unix time. Prefixes that are missing had at most ``min_size``
     bytes."""
 
     time: float
     sizes: dict[bytes, float]
-    least: float
+    min_size: float
 
 
-class SizeRecorder:
-    """Follows the store, and counts it regularly. The owner calls `step` every `STEP` seconds.
+class SpaceUsageTracker:
+    """Follows the store, and counts it regularly. The owner calls `poll_and_scan` every `SCAN_STEP_INTERVAL_SECONDS` seconds.
 
-    ``sizes`` has the sizes by prefix, and ``counted`` is the time of the last count, or None if
-    there was none. ``fills`` has the database's size for each minute of the last day, and
-    ``latest`` has it in finer steps for the last two minutes. ``marks`` has the sizes of prefixes
-    for the last day. ``has_failed`` is whether a count has failed, in which case `hurry` does not
+    ``sizes`` has the sizes by prefix, and ``scanned_at`` is the time of the last count, or None if
+    there was none. ``minute_samples`` has the database's size for each minute of the last day, and
+    ``recent_samples`` has it in finer steps for the last two minutes. ``prefix_samples`` has the sizes of prefixes
+    for the last day. ``has_failed`` is whether a count has failed, in which case `run_first_scan_now` does not
     start the next one.
     """
 
     def __init__(
         self,
-        files: Files,
+        files: StoreProvider,
         unix_time: Callable[[], float],
         clock: Callable[[], float] = perf_counter,
     ) -> None:
         self.files = files
         self.unix_time = unix_time
-        self.fills: deque[Fill] = deque(maxlen=DAY // MINUTE + 1)
-        self.latest: deque[Fill] = deque(maxlen=2 * MINUTE // MOMENT)
-        self.marks: deque[Mark] = deque(maxlen=DAY // MARK + 1)
+        self.minute_samples: deque[DbSizeSample] = deque(
+            maxlen=SECONDS_PER_DAY // SECONDS_PER_MINUTE + 1
+        )
+        self.recent_samples: deque[DbSizeSample] = deque(
+            maxlen=2 * SECONDS_PER_MINUTE // MIN_GROWTH_WINDOW_SECONDS
+        )
+        self.prefix_samples: deque[PrefixSizeSample] = deque(
+            maxlen=SECONDS_PER_DAY // PREFIX_SAMPLE_INTERVAL_SECONDS + 1
+        )
         self._clock = clock
-        self._due = 0.0
-        self._begin()
+        self._next_poll_at = 0.0
+        self._reset()
 
-    def _begin(self) -> None:
-        self.sizes = SizeTable()
-        self.counted: float | None = None
-        self.last: SizeCount | None = None
-        self._count: SizeCount | None = None
-        self._began, self.has_failed = 0.0, False
-        self._next = self._clock() + FIRST
+    def _reset(self) -> None:
+        self.sizes = PrefixSizeTable()
+        self.scanned_at: float | None = None
+        self.last_scan: SpaceUsageScan | None = None
+        self._scan: SpaceUsageScan | None = None
+        self._scan_started_at, self.has_failed = 0.0, False
+        self._next_scan_at = self._clock() + FIRST_SCAN_DELAY_SECONDS
         self._revision = 0
         """What was written up to this revision is in the sizes, or will be counted."""
-        self.marks.clear()
+        self.prefix_samples.clear()
 
     # What is written
 
-    def follow(self, store: StoreReader) -> None:
+    def process_new_writes(self, store: StoreReader) -> None:
         """Add what was written since the last call. If there were many changes, look at some."""
         if store.rev < self._revision:
-            self._begin()  # the leader has sent another database
-        new, start = store.rev - self._revision, before(self._revision + 1)
+            self._reset()  # the leader has sent another database
+        new_revisions, start = store.rev - self._revision, rev_lower_bound(self._revision + 1)
         self._revision = store.rev
-        if self._count is None and self.counted is None:
+        if self._scan is None and self.scanned_at is None:
             return
-        step = next((step for step in _STEPS if new <= step * ENOUGH), _STEPS[-1])
-        for at, (revision, record) in enumerate(store.reader.scan(Bucket.KEY, start)):
-            if len(record) >= LARGE:
-                self._add(store, RevKey(revision), record, 1)
-            elif at % step == 0:
-                self._add(store, RevKey(revision), record, step)
+        stride = next(
+            (
+                stride
+                for stride in _SAMPLING_STRIDES
+                if new_revisions <= stride * MAX_CHANGES_PER_POLL
+            ),
+            _SAMPLING_STRIDES[-1],
+        )
+        for position, (revision, record) in enumerate(store.reader.scan(Bucket.KEY, start)):
+            if len(record) >= LARGE_RECORD_BYTES:
+                self._add_record(store, RevKey(revision), record, 1)
+            elif position % stride == 0:
+                self._add_record(store, RevKey(revision), record, stride)
 
-    def _add(self, store: StoreReader, revision: RevKey, record: bytes, stands_for: int) -> None:
-        previous = store.index.previous(revision)
-        new, old = room(len(record)), 0
+    def _add_record(self, store: StoreReader, revision: RevKey, record: bytes, weight: int) -> None:
+        previous = store.index.previous_revision(revision)
+        new_size, old_size = estimate_size_on_disk(len(record)), 0
         if previous is not None:
-            former = store.reader.get_revision(previous)
-            old = new if former is None else room(len(former))
+            previous_record = store.reader.get_revision(previous)
+            old_size = (
+                new_size if previous_record is None else estimate_size_on_disk(len(previous_record))
+            )
         if is_tombstone(revision):
-            more = StoredSize(-stands_for, -old * stands_for, (old + new) * stands_for)
+            delta = StorageUsage(-weight, -old_size * weight, (old_size + new_size) * weight)
         else:
-            more = StoredSize(0 if old else stands_for, (new - old) * stands_for, old * stands_for)
+            delta = StorageUsage(
+                0 if old_size else weight, (new_size - old_size) * weight, old_size * weight
+            )
         # Keys that stand out have had their own entry since the last count. Others do not need one.
-        key = key_of(record)
-        name = prefix_of(key)
-        above = parent(name)
-        self.sizes.more(name if above is None or name in self.sizes else above, more)
-        if self._count is not None:
-            self._count.changed(key, more)
+        key = decode_key(record)
+        name = truncate_key(key)
+        parent_prefix = get_parent_prefix(name)
+        self.sizes.add(
+            name if parent_prefix is None or name in self.sizes else parent_prefix, delta
+        )
+        if self._scan is not None:
+            self._scan.on_key_changed(key, delta)
 
     # Time
 
-    async def step(self) -> None:
+    async def poll_and_scan(self) -> None:
         """Look at the store if it is time, and do the next step of a count. This takes a small part
         of the processor's time, however much is written."""
-        began = self._clock()
-        if began >= self._due:
-            store = await self.files.look()
-            began = self._clock()
-            self.follow(store)
-            self.tick()
-            self._due = began + max(TICK, REST * (self._clock() - began))
-        elif self._count is not None:
-            self.follow(await self.files.look())
-        self.count(PIECE)
+        started_at = self._clock()
+        if started_at >= self._next_poll_at:
+            store = await self.files.get_recent_store()
+            started_at = self._clock()
+            self.process_new_writes(store)
+            self.record_due_samples()
+            self._next_poll_at = started_at + max(
+                POLL_INTERVAL_SECONDS, IDLE_FACTOR * (self._clock() - started_at)
+            )
+        elif self._scan is not None:
+            self.process_new_writes(await self.files.get_recent_store())
+        self.advance_scan(SCAN_STEP_SECONDS)
 
-    def tick(self) -> None:
+    def record_due_samples(self) -> None:
         """Update the records."""
         now = self.unix_time()
-        for fills, seconds in ((self.latest, MOMENT), (self.fills, MINUTE)):
-            if not fills or now >= fills[-1].time + seconds:
-                fills.append(self.fill(now))
-        if self.counted is not None and now >= self.marks[-1].time + MARK:
-            self._mark(now)
+        for samples, seconds in (
+            (self.recent_samples, MIN_GROWTH_WINDOW_SECONDS),
+            (self.minute_samples, SECONDS_PER_MINUTE),
+        ):
+            if not samples or now >= samples[-1].time + seconds:
+                samples.append(self.sample_db_size(now))
+        if (
+            self.scanned_at is not None
+            and now >= self.prefix_samples[-1].time + PREFIX_SAMPLE_INTERVAL_SECONDS
+        ):
+            self._sample_prefix_sizes(now)
 
-    def fill(self, now: float) -> Fill:
-        return Fill(now, self.files.used(), self.files.store.rev)
+    def sample_db_size(self, now: float) -> DbSizeSample:
+        return DbSizeSample(now, self.files.get_used_bytes(), self.files.store.rev)
 
-    def _mark(self, now: float) -> None:
-        known = {name: Amount(one.size) for name, one in self.sizes.items()}
-        fold(known, MARKED, parent)
-        sizes = {name: one.size for name, one in known.items()}
-        self.marks.append(Mark(now, wholes(sizes), min(sizes.values(), default=0.0)))
+    def _sample_prefix_sizes(self, now: float) -> None:
+        totals = {name: ScalarSum(total.size) for name, total in self.sizes.items()}
+        merge_smallest_totals(totals, MAX_SAMPLED_PREFIXES, get_parent_prefix)
+        sizes = {name: total.size for name, total in totals.items()}
+        self.prefix_samples.append(
+            PrefixSizeSample(now, compute_subtree_sizes(sizes), min(sizes.values(), default=0.0))
+        )
 
-    def count(self, seconds: float) -> None:
+    def advance_scan(self, seconds: float) -> None:
         """Continue a count for this many seconds, if one is due."""
-        if self._count is None:
-            if self._clock() < self._next or not self._is_news():
+        if self._scan is None:
+            if self._clock() < self._next_scan_at or not self._has_changed_since_scan():
                 return
-            self._began = self._clock()
-            self._count = SizeCount(self.files.store, self.files.used(), self._revisions())
-        until = self._clock() + seconds
-        for _ in self._count.walk:
-            if self._clock() >= until:
+            self._scan_started_at = self._clock()
+            self._scan = SpaceUsageScan(
+                self.files.store, self.files.get_used_bytes(), self._get_past_revisions()
+            )
+        deadline = self._clock() + seconds
+        for _ in self._scan.steps:
+            if self._clock() >= deadline:
                 return
-        self._end(self._count)
+        self._finish_scan(self._scan)
 
-    def _is_news(self) -> bool:
+    def _has_changed_since_scan(self) -> bool:
         """Whether anything has been written or compacted since the last count."""
-        last, store = self.last, self.files.store
+        last, store = self.last_scan, self.files.store
         return last is None or (last.revision, last.compacted) != (store.rev, store.compact_rev)
 
-    def fail(self) -> None:
+    def abort_scan(self) -> None:
         """Give up a count. The next one begins later."""
-        self._count, self.has_failed = None, True
-        self._next = self._due = self._clock() + MIN_REST
+        self._scan, self.has_failed = None, True
+        self._next_scan_at = self._next_poll_at = self._clock() + MIN_SCAN_INTERVAL_SECONDS
 
-    async def hurry(self) -> None:
+    async def run_first_scan_now(self) -> None:
         """Do the first count now, because a request is waiting for it."""
-        self._next = 0.0
-        while self.counted is None and not self.has_failed:
-            self.follow(await self.files.look())
-            self.count(PIECE)
+        self._next_scan_at = 0.0
+        while self.scanned_at is None and not self.has_failed:
+            self.process_new_writes(await self.files.get_recent_store())
+            self.advance_scan(SCAN_STEP_SECONDS)
             await asyncio.sleep(0)
 
-    def _revisions(self) -> dict[int, int]:
+    def _get_past_revisions(self) -> dict[int, int]:
         """Return the newest revision an hour ago and a day ago, if known."""
         now = self.unix_time()
-        found = {}
-        for seconds in (DAY, 3600):
-            older = [fill.revision for fill in self.fills if fill.time <= now - seconds]
+        revisions = {}
+        for seconds in (SECONDS_PER_DAY, 3600):
+            older = [
+                sample.revision for sample in self.minute_samples if sample.time <= now - seconds
+            ]
             if older:
-                found[seconds] = older[-1]
-        return found
+                revisions[seconds] = older[-1]
+        return revisions
 
-    def _end(self, count: SizeCount) -> None:
+    def _finish_scan(self, scan: SpaceUsageScan) -> None:
         now = self._clock()
-        self._next = now + max(MIN_REST, REST * (now - self._began))
-        self._count, self.last = None, count
-        self.sizes = count.sizes
-        first = self.counted is None
-        self.counted = self.unix_time()
-        if first:
-            # `tick` needs the time of the last mark, so there must be one.
-            self._mark(self.counted)
+        self._next_scan_at = now + max(
+            MIN_SCAN_INTERVAL_SECONDS, IDLE_FACTOR * (now - self._scan_started_at)
+        )
+        self._scan, self.last_scan = None, scan
+        self.sizes = scan.sizes
+        is_first = self.scanned_at is None
+        self.scanned_at = self.unix_time()
+        if is_first:
+            # `record_due_samples` needs the time of the last mark, so there must be one.
+            self._sample_prefix_sizes(self.scanned_at)

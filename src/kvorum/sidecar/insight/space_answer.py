@@ -9,193 +9,217 @@ from typing import Any, Final
 
 from kvorum.common.pb import insightpb as pb
 from kvorum.member.ipc.names import Prefix
-from kvorum.sidecar.insight.folding import below, outstanding, wholes
-from kvorum.sidecar.insight.insight import Insight
-from kvorum.sidecar.insight.questions import Gathered
-from kvorum.sidecar.insight.sizes import StoredSize
+from kvorum.sidecar.insight.folding import (
+    compute_subtree_sizes,
+    select_top_prefixes,
+    sum_under_prefixes,
+)
+from kvorum.sidecar.insight.insight import InsightService
+from kvorum.sidecar.insight.questions import FanOutHandler
+from kvorum.sidecar.insight.sizes import StorageUsage
 from kvorum.sidecar.insight.space import (
-    DAY,
-    MINUTE,
-    MOMENT,
-    Fill,
-    Mark,
-    SizeRecorder,
+    MIN_GROWTH_WINDOW_SECONDS,
+    SECONDS_PER_DAY,
+    SECONDS_PER_MINUTE,
+    DbSizeSample,
+    PrefixSizeSample,
+    SpaceUsageTracker,
 )
 
-ROWS: Final = 10
+DEFAULT_ROWS: Final = 10
 MAX_ROWS: Final = 100
-HOUR: Final = 3600
-SPANS: Final = (MOMENT, MINUTE, 600, HOUR, DAY)
+SECONDS_PER_HOUR: Final = 3600
+GROWTH_WINDOWS_SECONDS: Final = (
+    MIN_GROWTH_WINDOW_SECONDS,
+    SECONDS_PER_MINUTE,
+    600,
+    SECONDS_PER_HOUR,
+    SECONDS_PER_DAY,
+)
 """The current size is compared to the sizes this many seconds ago."""
-TRUST: Final = 10
+EXTRAPOLATION_FACTOR: Final = 10
 """Growth is assumed to continue for this many times as long as it has lasted. So fast growth is
 reported quickly, and growth that every compaction reverses is ignored."""
-SHORTEST: Final = 600
+MIN_EXTRAPOLATION_SECONDS: Final = 600
 """Growth over fewer seconds than this is not extrapolated to a day."""
-SURE: Final = 8
+MIN_SIZE_TO_ERROR_RATIO: Final = 8
 """A size is shown if at most one part in this many can be missing."""
-PATIENCE: Final = 0.25
+FIRST_SCAN_WAIT_SECONDS: Final = 0.25
 """Seconds that requests wait for the first count, from its start. With a million keys, the count
 takes longer."""
 
 
-class SizeView:
+class PrefixGrowthView:
     """The sizes and their growth at this moment."""
 
-    def __init__(self, recorder: SizeRecorder) -> None:
-        self._now = now = recorder.unix_time()
-        self._recorder = recorder
+    def __init__(self, tracker: SpaceUsageTracker) -> None:
+        self._now = now = tracker.unix_time()
+        self._tracker = tracker
         # Sizes are estimates, so more may seem to have been deleted than there was.
-        self.sizes = {name: max(0.0, one.size) for name, one in recorder.sizes.items()}
-        self._marks = self._hourly(recorder.marks, now)
-        self._whole = wholes(self.sizes)
+        self.sizes = {name: max(0.0, usage.size) for name, usage in tracker.sizes.items()}
+        self._samples = self._select_hourly_samples(tracker.prefix_samples, now)
+        self._subtree_sizes = compute_subtree_sizes(self.sizes)
 
     @staticmethod
-    def _hourly(marks: Sequence[Mark], now: float) -> list[Mark]:
+    def _select_hourly_samples(
+        samples: Sequence[PrefixSizeSample], now: float
+    ) -> list[PrefixSizeSample]:
         """Return the newest mark that is at least an hour old, then two hours, and so on. If all
         are younger, return the oldest one."""
-        found: list[Mark] = []
-        for hours in range(1, DAY // HOUR + 1):
-            older = [mark for mark in marks if mark.time <= now - hours * HOUR]
+        selected: list[PrefixSizeSample] = []
+        for hours in range(1, SECONDS_PER_DAY // SECONDS_PER_HOUR + 1):
+            older = [sample for sample in samples if sample.time <= now - hours * SECONDS_PER_HOUR]
             if not older:
                 break
-            found.append(older[-1])
-        return found or list(marks)[:1]
+            selected.append(older[-1])
+        return selected or list(samples)[:1]
 
-    def growth(self, prefix: bytes) -> float | None:
+    def estimate_daily_growth(self, prefix: bytes) -> float | None:
         """Return the growth in bytes per day, based on the last hour, or None if unknown."""
-        if not self._marks:
+        if not self._samples:
             return None
-        time = self._marks[0].time
-        grown = self._whole.get(prefix, 0.0) - self._former(prefix, 0)
-        return grown * DAY / max(SHORTEST, self._now - time)
+        time = self._samples[0].time
+        growth = self._subtree_sizes.get(prefix, 0.0) - self._get_past_size(prefix, 0)
+        return growth * SECONDS_PER_DAY / max(MIN_EXTRAPOLATION_SECONDS, self._now - time)
 
-    def _former(self, prefix: bytes, hours: int) -> float:
-        mark = self._marks[hours]
+    def _get_past_size(self, prefix: bytes, hours: int) -> float:
+        sample = self._samples[hours]
         # A missing prefix was too small to be recorded. If it counted as empty, its whole current
         # size would look like growth.
-        return mark.sizes.get(prefix, min(mark.least, self._whole.get(prefix, 0.0)))
+        return sample.sizes.get(prefix, min(sample.min_size, self._subtree_sizes.get(prefix, 0.0)))
 
-    def _by_hour(self, prefix: bytes) -> list[float]:
-        known = [self._former(prefix, hours) for hours in range(len(self._marks))]
-        if self._now - self._marks[0].time < HOUR:
+    def _compute_hourly_growth(self, prefix: bytes) -> list[float]:
+        past_sizes = [self._get_past_size(prefix, hours) for hours in range(len(self._samples))]
+        if self._now - self._samples[0].time < SECONDS_PER_HOUR:
             return []
-        sizes = [self._whole.get(prefix, 0.0), *known]
-        return [newer - older for newer, older in zip(sizes, known, strict=False)][::-1]
+        sizes = [self._subtree_sizes.get(prefix, 0.0), *past_sizes]
+        return [newer - older for newer, older in zip(sizes, past_sizes, strict=False)][::-1]
 
-    def growing(self, most: int) -> list[Prefix]:
+    def find_fastest_growing(self, limit: int) -> list[Prefix]:
         """Return the prefixes that grow the most."""
-        grown = {name: max(0.0, self.growth(name) or 0.0) for name in self.sizes}
-        found = outstanding(grown, most)
-        return sorted(found, key=lambda name: -(self.growth(name) or 0.0))
+        growth = {name: max(0.0, self.estimate_daily_growth(name) or 0.0) for name in self.sizes}
+        selected = select_top_prefixes(growth, limit)
+        return sorted(selected, key=lambda name: -(self.estimate_daily_growth(name) or 0.0))
 
-    def is_sure(self, prefix: bytes) -> bool:
+    def is_size_accurate(self, prefix: bytes) -> bool:
         """Whether the size of a prefix is accurate enough to be shown."""
-        recorder = self._recorder
-        if recorder.counted is None:
+        tracker = self._tracker
+        if tracker.scanned_at is None:
             return False
-        return self._whole.get(prefix, 0.0) > SURE * recorder.sizes.lost
+        return (
+            self._subtree_sizes.get(prefix, 0.0) > MIN_SIZE_TO_ERROR_RATIO * tracker.sizes.max_error
+        )
 
-    def rows(self, prefixes: Iterable[bytes]) -> Iterator[pb.PrefixSize]:
+    def iter_prefix_sizes(self, prefixes: Iterable[bytes]) -> Iterator[pb.PrefixSize]:
         """Yield a message for each of these prefixes."""
-        for prefix, size in below(self._recorder.sizes, prefixes, StoredSize).items():
+        for prefix, size in sum_under_prefixes(self._tracker.sizes, prefixes, StorageUsage).items():
             yield pb.PrefixSize(
                 prefix=prefix,
                 keys=max(0, round(size.keys)),
                 live=max(0, round(size.live)),
                 history=max(0, round(size.history)),
-                growth=self.growth(prefix),
-                growth_history=self._by_hour(prefix) if self._marks else (),
+                growth=self.estimate_daily_growth(prefix),
+                growth_history=self._compute_hourly_growth(prefix) if self._samples else (),
             )
 
 
-def trend(fills: Sequence[Fill], present: Fill, left: float) -> float | None:
+def estimate_growth_rate(
+    samples: Sequence[DbSizeSample], current: DbSizeSample, available: float
+) -> float | None:
     """Return the growth of the database in bytes per second, or None if it is not known yet. Short
-    bursts count only if they could fill the ``left`` bytes that are available."""
+    bursts count only if they could fill the ``available`` bytes that are available."""
     rate = None
-    for span in SPANS:
-        older = [fill for fill in fills if fill.time <= present.time - span] or fills[:1]
+    for window in GROWTH_WINDOWS_SECONDS:
+        older = [sample for sample in samples if sample.time <= current.time - window] or samples[
+            :1
+        ]
         if not older:
             return None
-        lasted = present.time - older[-1].time
-        if lasted < MOMENT:
+        elapsed = current.time - older[-1].time
+        if elapsed < MIN_GROWTH_WINDOW_SECONDS:
             continue
-        grown = (present.used - older[-1].used) / lasted
-        if grown > 0 and left <= grown * lasted * TRUST:
-            return grown
-        rate = grown if lasted >= SHORTEST else rate
+        growth = (current.used - older[-1].used) / elapsed
+        if growth > 0 and available <= growth * elapsed * EXTRAPOLATION_FACTOR:
+            return growth
+        rate = growth if elapsed >= MIN_EXTRAPOLATION_SECONDS else rate
     return rate
 
 
-class SpaceQuestion(Gathered):
+class SpaceUsageHandler(FanOutHandler):
     """All members have the same keys, so the response comes from the one that has been running the
     longest."""
 
     method = "Space"
-    request = pb.SpaceRequest
+    request_type = pb.SpaceRequest
 
-    def __init__(self, insight: Insight) -> None:
+    def __init__(self, insight: InsightService) -> None:
         super().__init__(insight)
-        self._counting: asyncio.Future[None] | None = None
-        self._began = 0.0
+        self._scan_task: asyncio.Future[None] | None = None
+        self._scan_started_at = 0.0
 
-    async def here(self, request: pb.SpaceRequest) -> pb.SpaceResponse:
-        recorder, now = self.insight.sizes, self.known.loop.time()
-        if recorder.counted is None:
-            if self._counting is None or self._counting.done():
+    async def handle_local(self, request: pb.SpaceRequest) -> pb.SpaceResponse:
+        tracker, now = self.insight.sizes, self.context.loop.time()
+        if tracker.scanned_at is None:
+            if self._scan_task is None or self._scan_task.done():
                 # The count continues after the request, which is likely to be repeated.
-                self._counting = self.known.loop.create_task(recorder.hurry())
-                self._began = now
-            left = self._began + PATIENCE - now
-            await asyncio.wait((self._counting,), timeout=max(0.0, left))
+                self._scan_task = self.context.loop.create_task(tracker.run_first_scan_now())
+                self._scan_started_at = now
+            remaining = self._scan_started_at + FIRST_SCAN_WAIT_SECONDS - now
+            await asyncio.wait((self._scan_task,), timeout=max(0.0, remaining))
         else:
-            recorder.follow(await self.known.files.refresh())
-        status = await self.known.status()
-        answer = pb.SpaceResponse(free=status.size - status.used, quota=max(0, status.quota))
-        self._add_growth(answer)
-        if recorder.fills:
-            answer.since = int(recorder.fills[0].time * 1000)
-        if recorder.counted is not None:
-            answer.counted = int(recorder.counted * 1000)
-            self._add_prefixes(answer, request)
-        return answer
+            tracker.process_new_writes(await self.context.files.refresh())
+        status = await self.context.fetch_status()
+        response = pb.SpaceResponse(free=status.size - status.used, quota=max(0, status.quota))
+        self._add_growth_forecast(response)
+        if tracker.minute_samples:
+            response.since = int(tracker.minute_samples[0].time * 1000)
+        if tracker.scanned_at is not None:
+            response.counted = int(tracker.scanned_at * 1000)
+            self._add_prefix_sizes(response, request)
+        return response
 
-    def _add_growth(self, answer: pb.SpaceResponse) -> None:
-        recorder = self.insight.sizes
-        present = recorder.fill(recorder.unix_time())
-        quota = answer.quota or inf
+    def _add_growth_forecast(self, response: pb.SpaceResponse) -> None:
+        tracker = self.insight.sizes
+        current = tracker.sample_db_size(tracker.unix_time())
+        quota = response.quota or inf
         # New data goes to free pages first, but the quota applies to the whole file.
-        is_full = quota <= present.used + answer.free
-        left = 0 if is_full else quota - present.used
-        fills = sorted((*recorder.fills, *recorder.latest))
-        rate = trend(fills, present, left)
+        is_full = quota <= current.used + response.free
+        available = 0 if is_full else quota - current.used
+        samples = sorted((*tracker.minute_samples, *tracker.recent_samples))
+        rate = estimate_growth_rate(samples, current, available)
         if rate is not None:
-            answer.growth = rate * DAY
+            response.growth = rate * SECONDS_PER_DAY
         if is_full:
-            answer.full_in = 0
-        elif answer.quota and rate is not None and rate > 0:
-            answer.full_in = left / rate
+            response.full_in = 0
+        elif response.quota and rate is not None and rate > 0:
+            response.full_in = available / rate
 
-    def _add_prefixes(self, answer: pb.SpaceResponse, request: pb.SpaceRequest) -> None:
-        recorder = self.insight.sizes
-        view = SizeView(recorder)
-        answer.live = max(0, round(sum(one.live for one in recorder.sizes.values())))
-        answer.history = max(0, round(sum(one.history for one in recorder.sizes.values())))
-        rows = min(request.limit, MAX_ROWS) if request.limit > 0 else ROWS
-        names = view.growing(rows) if request.by_growth else outstanding(view.sizes, rows)
-        answer.prefixes.extend(view.rows(names))
-        last = recorder.last
-        for seconds, revision in last.revisions.items() if last else ():
+    def _add_prefix_sizes(self, response: pb.SpaceResponse, request: pb.SpaceRequest) -> None:
+        tracker = self.insight.sizes
+        view = PrefixGrowthView(tracker)
+        response.live = max(0, round(sum(usage.live for usage in tracker.sizes.values())))
+        response.history = max(0, round(sum(usage.history for usage in tracker.sizes.values())))
+        rows = min(request.limit, MAX_ROWS) if request.limit > 0 else DEFAULT_ROWS
+        names = (
+            view.find_fastest_growing(rows)
+            if request.by_growth
+            else select_top_prefixes(view.sizes, rows)
+        )
+        response.prefixes.extend(view.iter_prefix_sizes(names))
+        last_scan = tracker.last_scan
+        for seconds, revision in last_scan.revisions.items() if last_scan else ():
             # If history has been compacted up to this revision since the count, it is already free.
-            if last and revision > recorder.files.store.compact_rev:
-                freed = last.freed[seconds]
-                answer.retentions.add(seconds=seconds, revision=revision, freed=freed)
+            if last_scan and revision > tracker.files.store.compact_rev:
+                freed = last_scan.freed[seconds]
+                response.retentions.add(seconds=seconds, revision=revision, freed=freed)
 
-    def joined(self, request: Any, answers: Sequence[pb.SpaceResponse]) -> pb.SpaceResponse:
-        here = answers[0]
-        counted = [answer for answer in answers if answer.HasField("counted")]
-        best = min(counted, key=lambda answer: answer.since or inf, default=here)
+    def merge_responses(
+        self, request: Any, responses: Sequence[pb.SpaceResponse]
+    ) -> pb.SpaceResponse:
+        local_response = responses[0]
+        scanned = [response for response in responses if response.HasField("counted")]
+        best = min(scanned, key=lambda response: response.since or inf, default=local_response)
         # Each member has its own file, and these two values are about the one that received the
         # request.
-        best.free, best.quota = here.free, here.quota
+        best.free, best.quota = local_response.free, local_response.quota
         return best

@@ -8,89 +8,91 @@ from itertools import accumulate, pairwise
 from operator import add
 from typing import Final
 
-from kvorum.common.instruments import Histogram, exponential
+from kvorum.common.instruments import Histogram, exponential_buckets
 
 SLICE_SECONDS: Final = 1.0
-SLICES: Final = 60
+MAX_SLICES: Final = 60
 """Number of slices to keep, which cover a minute."""
-MINUTES: Final = 60
-ENOUGH: Final = 10
+HISTORY_MINUTES: Final = 60
+MIN_SAMPLES: Final = 10
 """Minimum number of syncs for the current values. If there are fewer, a few syncs from the previous
 seconds are added. Adding all of them would hide a busy disk that becomes slow, because it then has
 few syncs per second, and had thousands before."""
-BOUNDS: Final = exponential(0.0001, 2**0.125, 164)
+BUCKET_BOUNDS_SECONDS: Final = exponential_buckets(0.0001, 2**0.125, 164)
 """Up to two minutes, in steps of 9%."""
 
 
-class SyncTimes:
+class FsyncLatencyTracker:
     """Counts syncs by duration, in slices of `SLICE_SECONDS`. The owner ends each slice."""
 
     def __init__(self) -> None:
-        self._present = Histogram(BOUNDS)
-        self._slices: deque[list[int]] = deque(maxlen=SLICES)
-        self._minutes: deque[float] = deque(maxlen=MINUTES - 1)
-        self._ended = 0
+        self._current = Histogram(BUCKET_BOUNDS_SECONDS)
+        self._slices: deque[list[int]] = deque(maxlen=MAX_SLICES)
+        self._p99_by_minute: deque[float] = deque(maxlen=HISTORY_MINUTES - 1)
+        self._slice_count = 0
 
     def observe(self, seconds: float) -> None:
         """Record the duration of a sync."""
-        self._present.observe(seconds)
+        self._current.observe(seconds)
 
-    def end_slice(self) -> None:
-        self._slices.append(self._present.counts)
-        self._present = Histogram(BOUNDS)
-        self._ended += 1
-        if self._ended % SLICES == 0:
-            self._minutes.append(_known(quantile(_sum(self._slices), 0.99)))
+    def rotate_histogram(self) -> None:
+        self._slices.append(self._current.counts)
+        self._current = Histogram(BUCKET_BOUNDS_SECONDS)
+        self._slice_count += 1
+        if self._slice_count % MAX_SLICES == 0:
+            self._p99_by_minute.append(
+                _none_to_minus_one(estimate_quantile(_sum_histograms(self._slices), 0.99))
+            )
 
-    def recent(self, share: float) -> float | None:
+    def get_recent_quantile(self, fraction: float) -> float | None:
         """Return a quantile of the latest syncs in seconds, or None if there were none in the last
         minute."""
-        counts = self._present.counts
+        counts = self._current.counts
         for older in reversed(self._slices):
-            missing = ENOUGH - sum(counts)
+            missing = MIN_SAMPLES - sum(counts)
             if missing <= 0:
                 break
-            counts = _sum((counts, _thinned(older, missing)))
-        return quantile(counts, share)
+            counts = _sum_histograms((counts, _downsample_histogram(older, missing)))
+        return estimate_quantile(counts, fraction)
 
-    def history(self) -> list[float]:
+    def get_p99_history(self) -> list[float]:
         """Return the p99 of each minute in seconds, the newest last, or -1 if there were no
         syncs."""
-        minutes = [*self._minutes, _known(self.recent(0.99))]
-        return [-1.0] * (MINUTES - len(minutes)) + minutes
+        minutes = [*self._p99_by_minute, _none_to_minus_one(self.get_recent_quantile(0.99))]
+        return [-1.0] * (HISTORY_MINUTES - len(minutes)) + minutes
 
 
-def _sum(slices: Iterable[list[int]]) -> list[int]:
-    total = [0] * (len(BOUNDS) + 1)
+def _sum_histograms(slices: Iterable[list[int]]) -> list[int]:
+    total = [0] * (len(BUCKET_BOUNDS_SECONDS) + 1)
     for counts in slices:
         total = list(map(add, total, counts))
     return total
 
 
-def _thinned(counts: list[int], most: int) -> list[int]:
-    """Scale the counts down to at most ``most`` syncs in total. Rare values are left out."""
+def _downsample_histogram(counts: list[int], limit: int) -> list[int]:
+    """Scale the counts down to at most ``limit`` syncs in total. Rare values are left out."""
     total = sum(counts)
-    if total <= most:
+    if total <= limit:
         return counts
-    places = [-(-below * most // total) for below in accumulate(counts)]
-    return [upper - lower for lower, upper in pairwise((0, *places))]
+    scaled = [-(-cumulative * limit // total) for cumulative in accumulate(counts)]
+    return [upper - lower for lower, upper in pairwise((0, *scaled))]
 
 
-def _known(value: float | None) -> float:
+def _none_to_minus_one(value: float | None) -> float:
     return -1.0 if value is None else value
 
 
-def quantile(counts: Sequence[int], share: float) -> float | None:
+def estimate_quantile(counts: Sequence[int], fraction: float) -> float | None:
     """Return a quantile, interpolated within its bucket, or None if there are no observations."""
     total = sum(counts)
     if not total:
         return None
     # Ignore a single slow sync if there are fewer than a hundred.
-    wanted = min(share * total, max(1, total - 1))
-    below = number = 0
-    while below + counts[number] < wanted:
-        below += counts[number]
-        number += 1
-    upper = BOUNDS[min(number, len(BOUNDS) - 1)]
-    lower = BOUNDS[number - 1] if number else 0.0
-    return lower + (upper - lower) * (wanted - below) / counts[number]
+    rank = min(fraction * total, max(1, total - 1))
+    cumulative = bucket = 0
+    while cumulative + counts[bucket] < rank:
+        cumulative += counts[bucket]
+        bucket += 1
+    upper = BUCKET_BOUNDS_SECONDS[min(bucket, len(BUCKET_BOUNDS_SECONDS) - 1)]
+    lower = BUCKET_BOUNDS_SECONDS[bucket - 1] if bucket else 0.0
+    return lower + (upper - lower) * (rank - cumulative) / counts[bucket]

@@ -10,47 +10,47 @@ from math import exp, log
 from typing import Final, NamedTuple
 
 from kvorum.member.ipc.names import Label, Prefix
-from kvorum.sidecar.insight.folding import fold, parent
+from kvorum.sidecar.insight.folding import get_parent_prefix, merge_smallest_totals
 
-INTERVAL: Final = 5
+INTERVAL_SECONDS: Final = 5
 """Seconds of an interval."""
-MINUTE: Final = 60
-FINE: Final = 900
+SECONDS_PER_MINUTE: Final = 60
+FINE_RETENTION_SECONDS: Final = 900
 """Seconds for which single intervals are kept. Older data is kept by the minute."""
-HOURS: Final = 6
-MOST: Final = 128
+RETENTION_HOURS: Final = 6
+MAX_SENDERS: Final = 128
 """Maximum number of senders to distinguish in an interval."""
-SLOW: Final = 8
+MAX_SLOW_CALLS: Final = 8
 """Number of slowest calls to keep for each interval."""
-OTHERS: Final = Label("others")
+OTHERS_LABEL: Final = Label("others")
 """Replaces addresses and users if there are too many to distinguish."""
 
-_SHORTEST: Final = 1e-5
-_RATIO: Final = log(1.25)
-_BUCKETS: Final = 75
+_MIN_LATENCY_SECONDS: Final = 1e-5
+_LOG_BUCKET_RATIO: Final = log(1.25)
+_MAX_BUCKET: Final = 75
 
 
-def bucket_of(seconds: float) -> int:
+def get_latency_bucket(seconds: float) -> int:
     """Return the index of the histogram bucket for a duration. Each bucket is 25% wider than the
     previous one."""
-    if seconds <= _SHORTEST:
+    if seconds <= _MIN_LATENCY_SECONDS:
         return 0
-    return min(_BUCKETS, int(log(seconds / _SHORTEST) / _RATIO) + 1)
+    return min(_MAX_BUCKET, int(log(seconds / _MIN_LATENCY_SECONDS) / _LOG_BUCKET_RATIO) + 1)
 
 
-def quantile(times: dict[int, float], share: float) -> float:
+def estimate_latency_quantile(histogram: dict[int, float], fraction: float) -> float:
     """Return a quantile of the latency in seconds, accurate to about 10%, or -1 if there were no
     calls."""
-    left = share * sum(times.values())
-    for bucket in sorted(times):
-        left -= times[bucket]
+    remaining = fraction * sum(histogram.values())
+    for bucket in sorted(histogram):
+        remaining -= histogram[bucket]
         # The numbers of calls are estimates. They are fractions, so their sum is not exact.
-        if left <= 1e-9:
-            return _SHORTEST * exp(_RATIO * (bucket - 0.5))
+        if remaining <= 1e-9:
+            return _MIN_LATENCY_SECONDS * exp(_LOG_BUCKET_RATIO * (bucket - 0.5))
     return -1.0
 
 
-class Sender(NamedTuple):
+class TrafficSource(NamedTuple):
     """Who sends requests, and for which keys. ``prefix`` is a complete key if that key stands
     out."""
 
@@ -60,24 +60,26 @@ class Sender(NamedTuple):
     prefix: Prefix
 
 
-def wider(sender: Sender) -> Sender | None:
+def generalize_traffic_source(sender: TrafficSource) -> TrafficSource | None:
     """Return the broader sender to which a small one is added, or None if there is none."""
     user, address, method, prefix = sender
-    above = parent(prefix)
-    if above is not None:
-        return Sender(user, address, method, above)
-    if address != OTHERS:
-        return Sender(user, OTHERS, method, prefix)
-    return Sender(OTHERS, OTHERS, method, prefix) if user != OTHERS else None
+    parent_prefix = get_parent_prefix(prefix)
+    if parent_prefix is not None:
+        return TrafficSource(user, address, method, parent_prefix)
+    if address != OTHERS_LABEL:
+        return TrafficSource(user, OTHERS_LABEL, method, prefix)
+    return (
+        TrafficSource(OTHERS_LABEL, OTHERS_LABEL, method, prefix) if user != OTHERS_LABEL else None
+    )
 
 
-FIGURES: Final = ("calls", "bytes", "errors", "seconds", "watches")
-"""The fields that `Usage` and the message ``Load`` have in common."""
+USAGE_FIELDS: Final = ("calls", "bytes", "errors", "seconds", "watches")
+"""The fields that `TrafficUsage` and the message ``Load`` have in common."""
 
 
-class Usage:
+class TrafficUsage:
     """The total cost of some calls. ``seconds`` is their total duration, and ``times`` has their
-    number by `bucket_of`. ``watches`` is the number of open watches, which is not kept."""
+    number by `get_latency_bucket`. ``watches`` is the number of open watches, which is not kept."""
 
     __slots__ = ("bytes", "calls", "errors", "seconds", "times", "watches")
 
@@ -91,17 +93,17 @@ class Usage:
         only matter if everything else is equal."""
         return self.calls + self.bytes / 1024 + self.watches / 1e6
 
-    def add(self, other: Usage, share: float = 1.0) -> None:
-        self.calls += other.calls * share
-        self.bytes += other.bytes * share
-        self.errors += other.errors * share
-        self.seconds += other.seconds * share
-        self.watches += other.watches * share
+    def add(self, other: TrafficUsage, weight: float = 1.0) -> None:
+        self.calls += other.calls * weight
+        self.bytes += other.bytes * weight
+        self.errors += other.errors * weight
+        self.seconds += other.seconds * weight
+        self.watches += other.watches * weight
         for bucket, calls in other.times.items():
-            self.times[bucket] = self.times.get(bucket, 0.0) + calls * share
+            self.times[bucket] = self.times.get(bucket, 0.0) + calls * weight
 
 
-Uses = dict[Sender, Usage]
+UsageBySender = dict[TrafficSource, TrafficUsage]
 
 
 class SlowRequest(NamedTuple):
@@ -110,18 +112,18 @@ class SlowRequest(NamedTuple):
     # This is the first field because calls are sorted by it.
     seconds: float
     time: float
-    sender: Sender
+    sender: TrafficSource
     is_range: bool
     steps: tuple[tuple[str, float], ...]
     result: str
 
 
-class Period(NamedTuple):
+class TrafficPeriod(NamedTuple):
     """The traffic in the ``seconds`` after ``start``, a Unix time. ``packed`` has it by sender."""
 
     start: int
     seconds: int
-    total: Usage
+    total: TrafficUsage
     slowest: tuple[SlowRequest, ...]
     packed: bytes
 
@@ -129,58 +131,70 @@ class Period(NamedTuple):
     def end(self) -> int:
         return self.start + self.seconds
 
-    def uses(self) -> Iterator[tuple[Sender, Usage]]:
+    def iter_usage_by_sender(self) -> Iterator[tuple[TrafficSource, TrafficUsage]]:
         """Yield the usage of each sender."""
-        for sender, *figures, times in marshal.loads(zlib.decompress(self.packed)):
-            usage = Usage()
-            usage.calls, usage.bytes, usage.errors, usage.seconds = figures
-            usage.times = times
-            yield Sender(*sender), usage
+        for sender, *counters, histogram in marshal.loads(zlib.decompress(self.packed)):
+            usage = TrafficUsage()
+            usage.calls, usage.bytes, usage.errors, usage.seconds = counters
+            usage.times = histogram
+            yield TrafficSource(*sender), usage
 
 
-def period(start: int, seconds: int, uses: Uses, slowest: Iterable[SlowRequest]) -> Period:
-    """Create a period. This may merge the smallest senders in ``uses``."""
-    fold(uses, MOST, wider)
-    total = Usage()
-    for usage in uses.values():
+def make_traffic_period(
+    start: int, seconds: int, usages: UsageBySender, slowest: Iterable[SlowRequest]
+) -> TrafficPeriod:
+    """Create a period. This may merge the smallest senders in ``usages``."""
+    merge_smallest_totals(usages, MAX_SENDERS, generalize_traffic_source)
+    total = TrafficUsage()
+    for usage in usages.values():
         total.add(usage)
     rows = [
-        (tuple(who), use.calls, use.bytes, use.errors, use.seconds, use.times)
-        for who, use in uses.items()
+        (tuple(sender), usage.calls, usage.bytes, usage.errors, usage.seconds, usage.times)
+        for sender, usage in usages.items()
     ]
     # As objects, the data of six hours would need ten times the memory.
     packed = zlib.compress(marshal.dumps(rows), 1)
-    return Period(start, seconds, total, tuple(sorted(slowest)[-SLOW:]), packed)
+    return TrafficPeriod(start, seconds, total, tuple(sorted(slowest)[-MAX_SLOW_CALLS:]), packed)
 
 
-class Past:
-    """The recorded traffic, the oldest first. ``fine`` has the latest intervals, and ``minutes``
+class TrafficHistory:
+    """The recorded traffic, the oldest first. ``intervals`` has the latest intervals, and ``minutes``
     the last hours."""
 
     def __init__(self) -> None:
-        self.fine: deque[Period] = deque(maxlen=FINE // INTERVAL)
-        self.minutes: deque[Period] = deque(maxlen=HOURS * 3600 // MINUTE)
-        self._minute: Uses = {}
+        self.intervals: deque[TrafficPeriod] = deque(
+            maxlen=FINE_RETENTION_SECONDS // INTERVAL_SECONDS
+        )
+        self.minutes: deque[TrafficPeriod] = deque(
+            maxlen=RETENTION_HOURS * 3600 // SECONDS_PER_MINUTE
+        )
+        self._minute_usages: UsageBySender = {}
         self._slowest: list[SlowRequest] = []
-        self._began = 0
+        self._minute_start = 0
 
-    def add(self, start: int, seconds: int, uses: Uses, slowest: Iterable[SlowRequest]) -> None:
-        """Add an interval. This object then owns ``uses``."""
-        if start - start % MINUTE != self._began:
-            self._end_minute(start - start % MINUTE)
-        # Do this before adding the sums to those of the minute, because `period` copies the current
+    def add(
+        self, start: int, seconds: int, usages: UsageBySender, slowest: Iterable[SlowRequest]
+    ) -> None:
+        """Add an interval. This object then owns ``usages``."""
+        if start - start % SECONDS_PER_MINUTE != self._minute_start:
+            self._flush_minute(start - start % SECONDS_PER_MINUTE)
+        # Do this before adding the sums to those of the minute, because `make_traffic_period` copies the current
         # values.
-        interval = period(start, seconds, uses, slowest)
-        self.fine.append(interval)
+        interval = make_traffic_period(start, seconds, usages, slowest)
+        self.intervals.append(interval)
         self._slowest += interval.slowest
-        for sender, usage in uses.items():
-            known = self._minute.setdefault(sender, usage)
-            if known is not usage:
-                known.add(usage)
-        fold(self._minute, 2 * MOST, wider)
+        for sender, usage in usages.items():
+            existing = self._minute_usages.setdefault(sender, usage)
+            if existing is not usage:
+                existing.add(usage)
+        merge_smallest_totals(self._minute_usages, 2 * MAX_SENDERS, generalize_traffic_source)
 
-    def _end_minute(self, start: int) -> None:
+    def _flush_minute(self, start: int) -> None:
         # Keep minutes without calls, too. Otherwise, charts would show a gap instead of zero.
-        if self._minute or self._began:
-            self.minutes.append(period(self._began, MINUTE, self._minute, self._slowest))
-        self._minute, self._slowest, self._began = {}, [], start
+        if self._minute_usages or self._minute_start:
+            self.minutes.append(
+                make_traffic_period(
+                    self._minute_start, SECONDS_PER_MINUTE, self._minute_usages, self._slowest
+                )
+            )
+        self._minute_usages, self._slowest, self._minute_start = {}, [], start

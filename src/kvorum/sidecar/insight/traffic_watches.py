@@ -4,40 +4,48 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.member.ipc.names import label_of, prefix_of
-from kvorum.sidecar.insight.folding import fold
-from kvorum.sidecar.insight.known import Known
-from kvorum.sidecar.insight.traffic_past import MOST, Sender, Usage, Uses, wider
+from kvorum.member.ipc.names import truncate_key, truncate_label
+from kvorum.sidecar.insight.folding import merge_smallest_totals
+from kvorum.sidecar.insight.known import SidecarContext
+from kvorum.sidecar.insight.traffic_past import (
+    MAX_SENDERS,
+    TrafficSource,
+    TrafficUsage,
+    UsageBySender,
+    generalize_traffic_source,
+)
 
-KEPT: Final = 10.0
+CACHE_TTL_SECONDS: Final = 10.0
 """Seconds for which the last result is reused, because some clients have very many watches."""
 
 
-class OpenWatches:
+class OpenWatchCounter:
     """Asks the server for the open watches."""
 
-    def __init__(self, known: Known) -> None:
-        self._known = known
-        self._counted = -KEPT
-        self._found: Uses = {}
+    def __init__(self, context: SidecarContext) -> None:
+        self._context = context
+        self._counted_at = -CACHE_TTL_SECONDS
+        self._cached: UsageBySender = {}
 
-    async def count(self) -> Uses:
+    async def count(self) -> UsageBySender:
         """Return the number of open watches by user, address and prefix."""
-        now = self._known.loop.time()
-        if now >= self._counted + KEPT:
+        now = self._context.loop.time()
+        if now >= self._counted_at + CACHE_TTL_SECONDS:
             # Set this before counting, so that concurrent requests get the last result instead of
             # starting a second count.
-            self._counted = now
-            self._found = await self._count()
-        return self._found
+            self._counted_at = now
+            self._cached = await self._fetch_counts()
+        return self._cached
 
-    async def _count(self) -> Uses:
-        found: Uses = {}
-        total, seen, rows = await self._known.server.ask("watches")
+    async def _fetch_counts(self) -> UsageBySender:
+        usages: UsageBySender = {}
+        total, sampled, rows = await self._context.server.request("watches")
         for (user, address, key), watches in rows:
-            sender = Sender(label_of(user), label_of(address), "Watch", prefix_of(key))
-            found.setdefault(sender, Usage()).watches += watches * total / seen
-            if len(found) > 4 * MOST:
-                fold(found, MOST, wider)
-        fold(found, MOST, wider)
-        return found
+            sender = TrafficSource(
+                truncate_label(user), truncate_label(address), "Watch", truncate_key(key)
+            )
+            usages.setdefault(sender, TrafficUsage()).watches += watches * total / sampled
+            if len(usages) > 4 * MAX_SENDERS:
+                merge_smallest_totals(usages, MAX_SENDERS, generalize_traffic_source)
+        merge_smallest_totals(usages, MAX_SENDERS, generalize_traffic_source)
+        return usages

@@ -10,202 +10,220 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from kvorum.common import errors
-from kvorum.common.keyranges import below, end_of
+from kvorum.common.keyranges import get_prefix_range_end, prefix_range
 from kvorum.common.pb import insightpb as pb
 from kvorum.common.pb import mvccpb
 from kvorum.common.types import RevKey
-from kvorum.member.ipc.names import MAX_PREFIX
+from kvorum.member.ipc.names import MAX_PREFIX_BYTES
 from kvorum.member.mvcc.index import LayeredIndex
 from kvorum.member.mvcc.reading import StoreReader
-from kvorum.sidecar.insight.audience import Audience
-from kvorum.sidecar.insight.questions import MAX_BYTES, Question, Stepwise, bounded, in_turns
-from kvorum.sidecar.insight.space_answer import SizeView
+from kvorum.sidecar.insight.audience import AccessLevel
+from kvorum.sidecar.insight.questions import (
+    MAX_RESPONSE_BYTES,
+    CooperativeTask,
+    InsightHandler,
+    clamp_limit,
+    run_in_time_slices,
+)
+from kvorum.sidecar.insight.space_answer import PrefixGrowthView
 
 SEPARATORS: Final = (b"/", b":", b".", b"|", b"\0")
 """Characters that divide keys into levels. If a key has slashes, the others are part of its
 names."""
-MAX_SORTED: Final = 1000
+MAX_SORTED_NAMES: Final = 1000
 """Maximum number of names that can be sorted by size or growth, which requires the sizes of all
 names."""
-_SAMPLE: Final = 8
-_AT_ONCE: Final = 100
+_SAMPLE_SIZE: Final = 8
+_KEYS_PER_STEP: Final = 100
 """Number of keys to examine in one step."""
 
 
-class TooManyNames(
+class TooManyNamesToSortError(
     errors.EtcdError,
     code=errors.Code.INVALID_ARGUMENT,
-    message=f"kvorum: more than {MAX_SORTED} names can only be sorted by name",
+    message=f"kvorum: more than {MAX_SORTED_NAMES} names can only be sorted by name",
 ):
-    """Raised when a prefix has more than `MAX_SORTED` names, and they are not sorted by name."""
+    """Raised when a prefix has more than `MAX_SORTED_NAMES` names, and they are not sorted by name."""
 
 
-class Name(NamedTuple):
-    """A key with its current revision, or the common prefix of ``keys`` keys."""
+class KeyTreeEntry(NamedTuple):
+    """A key with its current revision, or the common prefix of ``key_count`` keys."""
 
     name: bytes
-    keys: int
+    key_count: int
     revision: RevKey | None
 
 
-def separator_below(index: LayeredIndex, prefix: bytes) -> bytes:
+def detect_key_separator(index: LayeredIndex, prefix: bytes) -> bytes:
     """Return the separator of the keys that start with ``prefix``, or an empty one if there is
     none."""
     if SEPARATORS[0] in prefix:
         return SEPARATORS[0]
     if prefix[-1:] in SEPARATORS:
         return prefix[-1:]
-    keys = _sample(index, prefix)
-    rests = [key[len(prefix) : len(prefix) + MAX_PREFIX] for key in keys]
-    if any(SEPARATORS[0] in rest for rest in rests):
+    keys = _sample_keys(index, prefix)
+    suffixes = [key[len(prefix) : len(prefix) + MAX_PREFIX_BYTES] for key in keys]
+    if any(SEPARATORS[0] in suffix for suffix in suffixes):
         return SEPARATORS[0]
     for separator in SEPARATORS[1:]:
         # One key with a dot in it does not make a tree.
-        if 2 * sum(separator in rest for rest in rests) > len(rests):
+        if 2 * sum(separator in suffix for suffix in suffixes) > len(suffixes):
             return separator
     return b""
 
 
-def _sample(index: LayeredIndex, prefix: bytes) -> list[bytes]:
+def _sample_keys(index: LayeredIndex, prefix: bytes) -> list[bytes]:
     """Return some keys for each byte that can follow ``prefix``."""
     keys: list[bytes] = []
     start = prefix
-    while found := index.next_keys(start, _SAMPLE):
-        keys += [key for key, _ in found if key.startswith(prefix)]
-        last = found[-1][0]
-        if not last.startswith(prefix) or len(found) < _SAMPLE:
+    while batch := index.next_live_keys(start, _SAMPLE_SIZE):
+        keys += [key for key, _ in batch if key.startswith(prefix)]
+        last = batch[-1][0]
+        if not last.startswith(prefix) or len(batch) < _SAMPLE_SIZE:
             break
-        start = end_of(last[: len(prefix) + 1])
+        start = get_prefix_range_end(last[: len(prefix) + 1])
         if start <= last:
             break  # there is no key after these
     return keys
 
 
-def names_below(
+def iter_prefix_children(
     index: LayeredIndex, prefix: bytes, separator: bytes, after: bytes = b""
-) -> Iterator[Name | None]:
+) -> Iterator[KeyTreeEntry | None]:
     """Yield the names of the next level in order, starting after ``after``. None marks a point
     where other requests can be handled."""
     start: bytes | None = prefix
     if after:
         # After a key, continue with the next key. After a folder, skip all keys in it.
-        is_key = _end_of_name(after, prefix, separator) != len(after)
-        start = after + b"\0" if is_key else _behind(after)
+        is_key = _find_segment_end(after, prefix, separator) != len(after)
+        start = after + b"\0" if is_key else _get_prefix_end(after)
     while start is not None:
-        found = index.next_keys(start, _AT_ONCE)
-        start = None if len(found) < _AT_ONCE else found[-1][0] + b"\0"
-        for key, revision in found:
+        batch = index.next_live_keys(start, _KEYS_PER_STEP)
+        start = None if len(batch) < _KEYS_PER_STEP else batch[-1][0] + b"\0"
+        for key, revision in batch:
             if not key.startswith(prefix):
                 return
-            end = _end_of_name(key, prefix, separator)
+            end = _find_segment_end(key, prefix, separator)
             if not end:
-                yield Name(key, 1, revision)
+                yield KeyTreeEntry(key, 1, revision)
                 continue
-            yield from _folder(index, key[:end], separator)
-            start = _behind(key[:end])
+            yield from _iter_directory_entry(index, key[:end], separator)
+            start = _get_prefix_end(key[:end])
             break
         yield None
 
 
-def _end_of_name(key: bytes, prefix: bytes, separator: bytes) -> int:
+def _find_segment_end(key: bytes, prefix: bytes, separator: bytes) -> int:
     """Return where a key's name in this level ends, or 0 if the name is the whole key."""
     if not separator:
         return 0
     # A name has at least one character before its separator, so "/app/" is a name, but "/" is not.
-    begins = not prefix or prefix.endswith(separator)
-    return key.find(separator, len(prefix) + begins) + 1
+    at_segment_start = not prefix or prefix.endswith(separator)
+    return key.find(separator, len(prefix) + at_segment_start) + 1
 
 
-def _behind(name: bytes) -> bytes | None:
+def _get_prefix_end(name: bytes) -> bytes | None:
     """Return the first possible key after all keys that start with ``name``."""
-    end = end_of(name)
+    end = get_prefix_range_end(name)
     return end if end > name else None
 
 
-def _folder(index: LayeredIndex, name: bytes, separator: bytes) -> Iterator[Name]:
-    end = end_of(name)
+def _iter_directory_entry(
+    index: LayeredIndex, name: bytes, separator: bytes
+) -> Iterator[KeyTreeEntry]:
+    end = get_prefix_range_end(name)
     count = index.count(name, end)
     if count == 1 and separator != SEPARATORS[0]:
         # A dot in the name of a single key does not create a folder.
-        ((key, revision),) = index.next_keys(name, 1)
-        yield Name(key, 1, revision)
+        ((key, revision),) = index.next_live_keys(name, 1)
+        yield KeyTreeEntry(key, 1, revision)
     elif count:
-        yield Name(name, count, None)
+        yield KeyTreeEntry(name, count, None)
 
 
-class TreeQuestion(Question):
+class KeyTreeHandler(InsightHandler):
     """The next level of the tree under a prefix."""
 
     method = "Tree"
-    request = pb.TreeRequest
-    audience = Audience.READERS
+    request_type = pb.TreeRequest
+    access_level = AccessLevel.READERS
 
-    async def here(self, request: pb.TreeRequest) -> pb.TreeResponse:
-        return await in_turns(self._steps(request, await self.known.files.refresh()))
+    async def handle_local(self, request: pb.TreeRequest) -> pb.TreeResponse:
+        return await run_in_time_slices(
+            self._build_response(request, await self.context.files.refresh())
+        )
 
-    def _steps(self, request: pb.TreeRequest, store: StoreReader) -> Stepwise[pb.TreeResponse]:
+    def _build_response(
+        self, request: pb.TreeRequest, store: StoreReader
+    ) -> CooperativeTask[pb.TreeResponse]:
         index = store.index
         prefix, by_name = request.prefix, request.order == pb.TreeRequest.NAME
-        answer = pb.TreeResponse(keys=index.count(*below(prefix)))
-        limit = bounded(request.limit, 100)
-        names = names_below(
+        response = pb.TreeResponse(keys=index.count(*prefix_range(prefix)))
+        limit = clamp_limit(request.limit, 100)
+        entries = iter_prefix_children(
             index,
             prefix,
-            separator_below(index, prefix),
+            detect_key_separator(index, prefix),
             after=request.after if by_name else b"",
         )
-        most = limit if by_name else MAX_SORTED
+        max_nodes = limit if by_name else MAX_SORTED_NAMES
         nodes: list[pb.TreeNode] = []
-        room = MAX_BYTES
-        for name in names:
-            if name is not None:
-                if len(nodes) == most or room < 0:
-                    answer.more = True
+        budget = MAX_RESPONSE_BYTES
+        for entry in entries:
+            if entry is not None:
+                if len(nodes) == max_nodes or budget < 0:
+                    response.more = True
                     break
-                nodes.append(_node(name, store))
-                room -= len(name.name)
+                nodes.append(_make_tree_node(entry, store))
+                budget -= len(entry.name)
             yield
         if not by_name:
-            if answer.more:
-                raise TooManyNames
+            if response.more:
+                raise TooManyNamesToSortError
             self._add_sizes(nodes)
-            is_first = _size if request.order == pb.TreeRequest.SIZE else _growth
-            nodes.sort(key=lambda node: (-is_first(node), -node.keys, node.name))
-            nodes = _after(nodes, request.after)
-            answer.more = len(nodes) > limit
+            get_weight = (
+                _get_node_size if request.order == pb.TreeRequest.SIZE else _get_node_growth
+            )
+            nodes.sort(key=lambda node: (-get_weight(node), -node.keys, node.name))
+            nodes = _get_nodes_after(nodes, request.after)
+            response.more = len(nodes) > limit
         del nodes[limit:]
         # Sorting by size requires the sizes of all names. Otherwise, those on this page are enough.
         if by_name:
             self._add_sizes(nodes)
-        answer.nodes.extend(nodes)
-        return answer
+        response.nodes.extend(nodes)
+        return response
 
     def _add_sizes(self, nodes: Sequence[pb.TreeNode]) -> None:
         """Add the sizes of prefixes, if this member has counted them accurately enough."""
-        view = SizeView(self.insight.sizes)
-        named = {node.name: node for node in nodes if not node.is_key and view.is_sure(node.name)}
-        for size in view.rows(named):
-            named[size.prefix].size.CopyFrom(size)
+        view = PrefixGrowthView(self.insight.sizes)
+        directories = {
+            node.name: node
+            for node in nodes
+            if not node.is_key and view.is_size_accurate(node.name)
+        }
+        for size in view.iter_prefix_sizes(directories):
+            directories[size.prefix].size.CopyFrom(size)
 
 
-def _node(name: Name, store: StoreReader) -> pb.TreeNode:
-    if name.revision is None:
-        return pb.TreeNode(name=name.name, keys=name.keys)
-    kv = mvccpb.KeyValue.FromString(store.record(name.revision))
+def _make_tree_node(entry: KeyTreeEntry, store: StoreReader) -> pb.TreeNode:
+    if entry.revision is None:
+        return pb.TreeNode(name=entry.name, keys=entry.key_count)
+    kv = mvccpb.KeyValue.FromString(store.read_record(entry.revision))
     return pb.TreeNode(
-        name=name.name, is_key=True, keys=1, version=kv.version, value_size=len(kv.value)
+        name=entry.name, is_key=True, keys=1, version=kv.version, value_size=len(kv.value)
     )
 
 
-def _size(node: pb.TreeNode) -> float:
+def _get_node_size(node: pb.TreeNode) -> float:
     return node.value_size if node.is_key else node.size.live + node.size.history
 
 
-def _growth(node: pb.TreeNode) -> float:
+def _get_node_growth(node: pb.TreeNode) -> float:
     return node.size.growth
 
 
-def _after(nodes: list[pb.TreeNode], name: bytes) -> list[pb.TreeNode]:
+def _get_nodes_after(nodes: list[pb.TreeNode], name: bytes) -> list[pb.TreeNode]:
     """Return the nodes after the one with this name, or all of them if there is none."""
-    place = next((at for at, node in enumerate(nodes, 1) if node.name == name), 0)
-    return nodes[place:]
+    start = next((index for index, node in enumerate(nodes, 1) if node.name == name), 0)
+    return nodes[start:]

@@ -18,23 +18,23 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from kvorum.member.ipc.names import NOBODY, Label, label_of
-from kvorum.member.ipc.observed import Observed
+from kvorum.member.ipc.names import EMPTY_LABEL, Label, truncate_label
+from kvorum.member.ipc.observed import ActivityReport
 
-SECOND: Final = 1000
+TIME_RESOLUTION_MS: Final = 1000
 """Milliseconds. Writes within a second of each other share the time of the first one."""
-MAX_TIMES: Final = 1 << 17
+MAX_TIMESTAMPS: Final = 1 << 17
 """Maximum number of times to keep. They take 2 MiB, and last for a day and a half if there are
 writes in every second."""
-BLOCK: Final = 4096
+REVISIONS_PER_BLOCK: Final = 4096
 """Number of revisions whose writers are compressed together. They take 60 bytes with a single
 writer, or 4 KiB with a hundred writers in random order."""
-MAX_PACKED: Final = 2 << 20
+MAX_COMPRESSED_BYTES: Final = 2 << 20
 """Maximum size of all compressed blocks in bytes."""
-_UNKNOWN: Final = 0
+_UNKNOWN_WRITER: Final = 0
 
 
-class Written(NamedTuple):
+class RevisionAuthorInfo(NamedTuple):
     """What is known about one revision. Unknown fields are None.
 
     ``time`` is in Unix milliseconds. An empty ``user`` is an unauthenticated client.
@@ -45,7 +45,7 @@ class Written(NamedTuple):
     address: str | None
 
 
-class WriterRun(NamedTuple):
+class SameAuthorRevisionRun(NamedTuple):
     """Revisions that the same user wrote at about the same time. The run starts at ``revision`` and
     ends before the next run. Unknown fields are None."""
 
@@ -54,63 +54,63 @@ class WriterRun(NamedTuple):
     user: str | None
 
 
-class Writers:
+class RevisionAuthorTracker:
     """The table of all revisions that the server has reported."""
 
     def __init__(self) -> None:
-        self._times = _Times()
-        self._names = _Names()
-        self._newest = 0
+        self._times = _RevisionTimeTable()
+        self._authors = _RevisionAuthorTable()
+        self._latest_revision = 0
 
-    def observe(self, report: Observed) -> None:
+    def observe(self, report: ActivityReport) -> None:
         for writes in report.writes:
-            self._pass_over(writes.first - 1, report.time)
-            self._times.note(writes.first, writes.time, known=writes.is_new)
-            numbers = array("H", writes.numbers)
-            self._names.note(numbers, writes.writers)
-            self._newest += len(numbers)
+            self._mark_unknown_up_to(writes.first_revision - 1, report.time)
+            self._times.record(writes.first_revision, writes.time, is_exact=writes.is_timely)
+            writer_ids = array("H", writes.writer_indexes)
+            self._authors.record(writer_ids, writes.writers)
+            self._latest_revision += len(writer_ids)
         # The leader may have sent a snapshot, or the sidecar did not get some reports.
-        self._pass_over(report.revision, report.time)
+        self._mark_unknown_up_to(report.revision, report.time)
 
-    def _pass_over(self, newest: int, time: float) -> None:
+    def _mark_unknown_up_to(self, newest: int, time: float) -> None:
         """Mark the revisions up to this one as unknown."""
-        if newest > self._newest:
-            self._times.note(self._newest + 1, int(time * 1000), known=False)
-            self._names.pass_over(newest)
-            self._newest = newest
+        if newest > self._latest_revision:
+            self._times.record(self._latest_revision + 1, int(time * 1000), is_exact=False)
+            self._authors.mark_unknown_up_to(newest)
+            self._latest_revision = newest
 
-    def of(self, revision: int) -> Written:
+    def get(self, revision: int) -> RevisionAuthorInfo:
         """Return who wrote a revision, and when."""
-        if not 0 < revision <= self._newest:
-            return Written(None, None, None)
-        return Written(self._times.of(revision), *self._names.of(revision))
+        if not 0 < revision <= self._latest_revision:
+            return RevisionAuthorInfo(None, None, None)
+        return RevisionAuthorInfo(self._times.get(revision), *self._authors.get(revision))
 
-    def runs(self, first: int, last: int) -> Iterator[list[WriterRun]]:
+    def iter_author_runs(self, first: int, last: int) -> Iterator[list[SameAuthorRevisionRun]]:
         """Yield who wrote the revisions from ``first`` to ``last``. Each list takes about a
         millisecond."""
         while first <= last:
             # Block by block, because each must be decompressed.
-            end = min(last, first - first % BLOCK + BLOCK - 1)
-            times = dict(self._times.between(first, end))
-            users = dict(self._names.between(first, end))
+            end = min(last, first - first % REVISIONS_PER_BLOCK + REVISIONS_PER_BLOCK - 1)
+            times = dict(self._times.get_range(first, end))
+            users = dict(self._authors.get_range(first, end))
             time: int | None = None
             user: str | None = None
-            found = []
+            runs = []
             for revision in sorted(times.keys() | users.keys()):
                 time, user = times.get(revision, time), users.get(revision, user)
-                found.append(WriterRun(revision, time, user))
-            yield found
+                runs.append(SameAuthorRevisionRun(revision, time, user))
+            yield runs
             first = end + 1
 
-    def revision_at(self, time: int) -> int | None:
+    def find_revision_at_time(self, time: int) -> int | None:
         """Return the newest revision at a time in Unix milliseconds, or None if unknown.
 
         It may have been written up to a second later.
         """
-        return self._times.revision_at(time, self._newest)
+        return self._times.find_revision_at_time(time, self._latest_revision)
 
 
-class _Times:
+class _RevisionTimeTable:
     """Pairs of a revision and a time, both ascending. Each is valid until the next one.
 
     A negative time means that the exact time is unknown, but not later than this.
@@ -120,46 +120,46 @@ class _Times:
         self._revisions = array("Q")
         self._times = array("q")
 
-    def note(self, revision: int, now: int, *, known: bool) -> None:
+    def record(self, revision: int, now: int, *, is_exact: bool) -> None:
         """Record that the revisions from this one on were written now or, if the time is not
-        ``known``, at some earlier time."""
+        ``is_exact``, at some earlier time."""
         times = self._times
         if times:
             last = times[-1]
-            if (last > 0) is known and abs(now - abs(last)) < SECOND:
+            if (last > 0) is is_exact and abs(now - abs(last)) < TIME_RESOLUTION_MS:
                 return
             if now < abs(last):
-                self._doubt(now)
-        if len(times) >= MAX_TIMES:
+                self._invalidate_times_after(now)
+        if len(times) >= MAX_TIMESTAMPS:
             # Delete many at once, because the rest must be moved.
-            del times[: MAX_TIMES // 8], self._revisions[: MAX_TIMES // 8]
+            del times[: MAX_TIMESTAMPS // 8], self._revisions[: MAX_TIMESTAMPS // 8]
         self._revisions.append(revision)
-        times.append(now if known else -now)
+        times.append(now if is_exact else -now)
 
-    def _doubt(self, now: int) -> None:
+    def _invalidate_times_after(self, now: int) -> None:
         """Mark later times as unknown, because the clock was set back."""
         times = self._times
-        at = len(times) - 1
-        while at >= 0 and abs(times[at]) > now:
-            times[at] = -now
-            at -= 1
+        index = len(times) - 1
+        while index >= 0 and abs(times[index]) > now:
+            times[index] = -now
+            index -= 1
 
-    def of(self, revision: int) -> int | None:
+    def get(self, revision: int) -> int | None:
         row = bisect_right(self._revisions, revision) - 1
         return self._times[row] if row >= 0 and self._times[row] > 0 else None
 
-    def between(self, first: int, last: int) -> list[tuple[int, int | None]]:
+    def get_range(self, first: int, last: int) -> list[tuple[int, int | None]]:
         """Return the times of the revisions from ``first`` to ``last``, each with its first
         revision."""
         row = bisect_right(self._revisions, first)
         end = bisect_right(self._revisions, last)
-        found: list[tuple[int, int | None]] = [(first, self.of(first))]
-        for at in range(row, end):
-            time = self._times[at]
-            found.append((self._revisions[at], time if time > 0 else None))
-        return found
+        runs: list[tuple[int, int | None]] = [(first, self.get(first))]
+        for index in range(row, end):
+            time = self._times[index]
+            runs.append((self._revisions[index], time if time > 0 else None))
+        return runs
 
-    def revision_at(self, time: int, newest: int) -> int | None:
+    def find_revision_at_time(self, time: int, newest: int) -> int | None:
         following = bisect_right(self._times, time, key=abs)
         if following == 0:
             return None
@@ -171,89 +171,96 @@ class _Times:
         return self._revisions[following] - 1
 
 
-class _Names:
+class _RevisionAuthorTable:
     """A number for each revision, which represents a user and an address, in blocks."""
 
     def __init__(self) -> None:
-        self._packed: dict[int, bytes] = {}
-        self._size = 0
-        self._begin(0, 0)
+        self._compressed_blocks: dict[int, bytes] = {}
+        self._compressed_bytes = 0
+        self._start_block(0, 0)
 
-    def _begin(self, block: int, skipped: int) -> None:
+    def _start_block(self, block: int, skipped: int) -> None:
         self._block = block
-        self._numbers = array("H", bytes(2 * skipped))
-        self._writers = [(NOBODY, NOBODY)]  # that of _UNKNOWN
-        self._places: dict[tuple[str, str], int] = {}
+        self._writer_ids = array("H", bytes(2 * skipped))
+        self._writers = [(EMPTY_LABEL, EMPTY_LABEL)]  # that of _UNKNOWN
+        self._id_by_writer: dict[tuple[str, str], int] = {}
         """The number of each writer."""
 
-    def note(self, numbers: array[int], writers: Sequence[tuple[str, str]]) -> None:
+    def record(self, writer_ids: array[int], writers: Sequence[tuple[str, str]]) -> None:
         """Record the writers of the next revisions. 0 is an unknown one."""
-        at = 0
-        while at < len(numbers):
-            some = numbers[at : at + BLOCK - len(self._numbers)]
-            at += len(some)
+        offset = 0
+        while offset < len(writer_ids):
+            batch = writer_ids[offset : offset + REVISIONS_PER_BLOCK - len(self._writer_ids)]
+            offset += len(batch)
             # Each block has its own numbers.
-            own = {number: self._place(writers[number]) if number else 0 for number in set(some)}
-            self._numbers.extend(map(own.__getitem__, some))
-            if len(self._numbers) == BLOCK:
-                self._pack()
-                self._begin(self._block + 1, 0)
+            block_ids = {
+                writer_id: self._intern_writer(writers[writer_id]) if writer_id else 0
+                for writer_id in set(batch)
+            }
+            self._writer_ids.extend(map(block_ids.__getitem__, batch))
+            if len(self._writer_ids) == REVISIONS_PER_BLOCK:
+                self._compress_block()
+                self._start_block(self._block + 1, 0)
 
-    def _place(self, writer: tuple[str, str]) -> int:
-        place = self._places.get(writer)
-        if place is None:
-            place = self._places[writer] = len(self._writers)
-            self._writers.append((label_of(writer[0]), label_of(writer[1])))
-        return place
+    def _intern_writer(self, writer: tuple[str, str]) -> int:
+        writer_id = self._id_by_writer.get(writer)
+        if writer_id is None:
+            writer_id = self._id_by_writer[writer] = len(self._writers)
+            self._writers.append((truncate_label(writer[0]), truncate_label(writer[1])))
+        return writer_id
 
-    def pass_over(self, newest: int) -> None:
+    def mark_unknown_up_to(self, newest: int) -> None:
         """Mark the revisions up to this one as unknown."""
-        block, place = divmod(newest + 1, BLOCK)
+        block, offset = divmod(newest + 1, REVISIONS_PER_BLOCK)
         if block != self._block:
-            self._pack()
-            self._begin(block, place)
+            self._compress_block()
+            self._start_block(block, offset)
         else:
-            self._numbers.frombytes(bytes(2 * (place - len(self._numbers))))
+            self._writer_ids.frombytes(bytes(2 * (offset - len(self._writer_ids))))
 
-    def _pack(self) -> None:
+    def _compress_block(self) -> None:
         # Missing blocks count as unknown, too.
-        if not any(self._numbers):
+        if not any(self._writer_ids):
             return
-        packed = zlib.compress(marshal.dumps((self._numbers.tobytes(), self._writers)), 1)
-        self._packed[self._block] = packed
-        self._size += len(packed)
-        while self._size > MAX_PACKED:
-            self._size -= len(self._packed.pop(next(iter(self._packed))))
+        compressed = zlib.compress(marshal.dumps((self._writer_ids.tobytes(), self._writers)), 1)
+        self._compressed_blocks[self._block] = compressed
+        self._compressed_bytes += len(compressed)
+        while self._compressed_bytes > MAX_COMPRESSED_BYTES:
+            self._compressed_bytes -= len(
+                self._compressed_blocks.pop(next(iter(self._compressed_blocks)))
+            )
 
-    def between(self, first: int, last: int) -> list[tuple[int, str | None]]:
+    def get_range(self, first: int, last: int) -> list[tuple[int, str | None]]:
         """Return the users of the revisions within one block, each with its first revision."""
-        block, place = divmod(first, BLOCK)
-        numbers, writers = self._of_block(block)
-        found: list[tuple[int, str | None]] = []
-        before = -1
+        block, offset = divmod(first, REVISIONS_PER_BLOCK)
+        writer_ids, writers = self._load_block(block)
+        runs: list[tuple[int, str | None]] = []
+        previous = -1
         for revision in range(first, last + 1):
-            number = numbers[place] if place < len(numbers) else _UNKNOWN
-            place += 1
-            if number != before:
-                before = number
-                found.append((revision, None if number == _UNKNOWN else writers[number][0]))
-        return found
+            writer_id = writer_ids[offset] if offset < len(writer_ids) else _UNKNOWN_WRITER
+            offset += 1
+            if writer_id != previous:
+                previous = writer_id
+                runs.append(
+                    (revision, None if writer_id == _UNKNOWN_WRITER else writers[writer_id][0])
+                )
+        return runs
 
-    def _of_block(self, block: int) -> tuple[array[int], list[tuple[Label, Label]]]:
+    def _load_block(self, block: int) -> tuple[array[int], list[tuple[Label, Label]]]:
         """Return the numbers of a block, and the writers that they represent. Both are empty if the
         block has been deleted."""
         if block == self._block:
-            return self._numbers, self._writers
-        if block not in self._packed:
+            return self._writer_ids, self._writers
+        if block not in self._compressed_blocks:
             return array("H"), []
-        data, writers = marshal.loads(zlib.decompress(self._packed[block]))
+        data, writers = marshal.loads(zlib.decompress(self._compressed_blocks[block]))
         return array("H", data), writers
 
-    def of(self, revision: int) -> tuple[str | None, str | None]:
-        block, place = divmod(revision, BLOCK)
-        numbers, writers = self._of_block(block)
-        number = numbers[place] if place < len(numbers) else _UNKNOWN
-        if number == _UNKNOWN:
+    def get(self, revision: int) -> tuple[str | None, str | None]:
+        block, offset = divmod(revision, REVISIONS_PER_BLOCK)
+        writer_ids, writers = self._load_block(block)
+        writer_id = writer_ids[offset] if offset < len(writer_ids) else _UNKNOWN_WRITER
+        if writer_id == _UNKNOWN_WRITER:
             return None, None
-        user, address = writers[number]
+        user, address = writers[writer_id]
         return user, address or None

@@ -7,14 +7,14 @@ from typing import Final
 
 from kvorum.common import errors
 from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.insight import Insight
-from kvorum.sidecar.insight.questions import Gathered
+from kvorum.sidecar.insight.insight import InsightService
+from kvorum.sidecar.insight.questions import FanOutHandler
 
 MAX_REVISIONS: Final = 1000
 """Maximum number of revisions in a request."""
 
 
-class TooManyRevisions(
+class TooManyRevisionsError(
     errors.EtcdError,
     code=errors.Code.INVALID_ARGUMENT,
     message=f"kvorum: ask for the writers of at most {MAX_REVISIONS} revisions at once",
@@ -22,40 +22,47 @@ class TooManyRevisions(
     """A request names more revisions than `MAX_REVISIONS`."""
 
 
-class WritersQuestion(Gathered):
+class RevisionAuthorsHandler(FanOutHandler):
     """Who wrote some revisions."""
 
     method = "Writers"
-    request = pb.WritersRequest
+    request_type = pb.WritersRequest
 
-    async def here(self, request: pb.WritersRequest) -> pb.WritersResponse:
+    async def handle_local(self, request: pb.WritersRequest) -> pb.WritersResponse:
         if len(request.revisions) > MAX_REVISIONS:
-            raise TooManyRevisions
-        at = self.insight.writers.revision_at(request.at) if request.HasField("at") else None
-        writers = self.insight.writers
-        known = (pb.Writer(revision=one, **writers.of(one)._asdict()) for one in request.revisions)
-        return pb.WritersResponse(writers=known, at=at)
+            raise TooManyRevisionsError
+        revision_at_time = (
+            self.insight.authors.find_revision_at_time(request.at)
+            if request.HasField("at")
+            else None
+        )
+        writers = self.insight.authors
+        messages = (
+            pb.Writer(revision=revision, **writers.get(revision)._asdict())
+            for revision in request.revisions
+        )
+        return pb.WritersResponse(writers=messages, at=revision_at_time)
 
-    def joined(
-        self, request: pb.WritersRequest, answers: Sequence[pb.WritersResponse]
+    def merge_responses(
+        self, request: pb.WritersRequest, responses: Sequence[pb.WritersResponse]
     ) -> pb.WritersResponse:
         count = len(request.revisions)
-        said = [answer.writers for answer in answers if len(answer.writers) == count]
-        known = sorted(answer.at for answer in answers if answer.HasField("at"))
+        reports = [response.writers for response in responses if len(response.writers) == count]
+        revisions = sorted(response.at for response in responses if response.HasField("at"))
         return pb.WritersResponse(
-            writers=map(_agreed, zip(*said, strict=True)),
+            writers=map(_merge_author_reports, zip(*reports, strict=True)),
             # The median, because one clock may be wrong. Of two, use the higher revision, which is
             # from the member that applied the writes first.
-            at=known[len(known) // 2] if known else None,
+            at=revisions[len(revisions) // 2] if revisions else None,
         )
 
 
-def _agreed(said: Sequence[pb.Writer]) -> pb.Writer:
+def _merge_author_reports(reports: Sequence[pb.Writer]) -> pb.Writer:
     """Merge what several members know about the same revision."""
     writer = pb.Writer()
-    for one in said:
-        writer.MergeFrom(one)
-    times = sorted(one.time for one in said if one.HasField("time"))
+    for report in reports:
+        writer.MergeFrom(report)
+    times = sorted(report.time for report in reports if report.HasField("time"))
     if times:
         # The median, because one clock may be wrong. Of two, use the earlier time, which is from
         # the member that applied the write first.
@@ -63,11 +70,11 @@ def _agreed(said: Sequence[pb.Writer]) -> pb.Writer:
     return writer
 
 
-async def fill_in(insight: Insight, writers: Sequence[pb.Writer]) -> None:
+async def fill_in_revision_authors(insight: InsightService, writers: Sequence[pb.Writer]) -> None:
     """Complete up to `MAX_REVISIONS` messages that have only a revision."""
-    asked = writers[:MAX_REVISIONS]
-    if asked:
-        request = pb.WritersRequest(revisions=[writer.revision for writer in asked])
-        answer = await insight.ask(WritersQuestion.method, request)
-        for writer, known in zip(asked, answer.writers, strict=True):
-            writer.CopyFrom(known)
+    requested = writers[:MAX_REVISIONS]
+    if requested:
+        request = pb.WritersRequest(revisions=[writer.revision for writer in requested])
+        response = await insight.query(RevisionAuthorsHandler.method, request)
+        for writer, resolved in zip(requested, response.writers, strict=True):
+            writer.CopyFrom(resolved)

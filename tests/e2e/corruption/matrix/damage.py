@@ -9,13 +9,13 @@ from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
-from kvorum.member.backend.pages import _Pages
-from tests.e2e.corruption.matrix.plan import FILES
-from tests.harness.wal_damage import copy_folder
-from tests.harness.walfile import read_frames
+from kvorum.member.backend.pages import _PageReader
+from tests.e2e.corruption.matrix.plan import TARGET_FILES
+from tests.harness.wal_damage import copy_sparse_directory
+from tests.harness.walfile import read_wal_frames
 
-PAGE = 4096
-_PATTERNS = {
+PAGE_BYTES = 4096
+_FILE_GLOBS = {
     "wal": "wal/*.wal",
     "snap": "snap/*.snap",
     "database": "snap/kvorum.mdb",
@@ -25,79 +25,88 @@ _PATTERNS = {
 }
 
 
-def apply(kind: str, target: str, data_dir: Path, older_dir: Path, rng: random.Random) -> None:
+def apply_corruption(
+    kind: str, target: str, data_dir: Path, older_dir: Path, rng: random.Random
+) -> None:
     """Damage a file or a table in ``data_dir``. ``older_dir`` is an earlier copy of it."""
     if kind == "older-directory":
-        copy_folder(older_dir, data_dir)
+        copy_sparse_directory(older_dir, data_dir)
         return
-    pattern = _PATTERNS[target if target in FILES else "database"]
-    path, older = (max((one / "member").glob(pattern)) for one in (data_dir, older_dir))
-    table = None if target in FILES else target.encode()
+    pattern = _FILE_GLOBS[target if target in TARGET_FILES else "database"]
+    path, older = (max((directory / "member").glob(pattern)) for directory in (data_dir, older_dir))
+    table = None if target in TARGET_FILES else target.encode()
     if kind == "missing":
         path.unlink()
     elif kind == "empty":
         os.truncate(path, 0)
     elif kind == "truncated":
-        os.truncate(path, rng.randrange(1, _used_size(path)))
+        os.truncate(path, rng.randrange(1, _get_used_size(path)))
     elif kind == "older-file":
         path.unlink()
         shutil.copy(older, path.with_name(older.name))
     else:
-        offset = rng.choice(_offsets(path, table))
+        offset = rng.choice(_list_page_offsets(path, table))
         with path.open("r+b") as file:
-            page = os.pread(file.fileno(), PAGE, offset)
+            page = os.pread(file.fileno(), PAGE_BYTES, offset)
             if kind == "flipped-bit":
-                page = _flip(page, rng)
+                page = _flip_random_bit(page, rng)
             elif kind == "zeroed-page":
                 page = bytes(len(page))
             else:
-                offset, page = _older_page(path, older, table, rng)
+                offset, page = _choose_stale_page(path, older, table, rng)
             os.pwrite(file.fileno(), page, offset)
 
 
-def _used_size(path: Path) -> int:
+def _get_used_size(path: Path) -> int:
     """Return the size without the space that the log has allocated in advance."""
-    return read_frames(path)[-1].end if path.suffix == ".wal" else path.stat().st_size
+    return read_wal_frames(path)[-1].end if path.suffix == ".wal" else path.stat().st_size
 
 
-def _offsets(path: Path, table: bytes | None) -> list[int]:
+def _list_page_offsets(path: Path, table: bytes | None) -> list[int]:
     """Return the offsets of the pages that are in use, or of a table's leaves. An empty table only
     has its row in the list of tables."""
     if path.suffix != ".mdb":
-        return list(range(0, _used_size(path), PAGE))
-    with closing(_Pages(path)) as pages:
+        return list(range(0, _get_used_size(path), PAGE_BYTES))
+    with closing(_PageReader(path)) as pages:
 
-        def leaves(root: int) -> list[int]:
-            return [int.from_bytes(page[:8], "little") * PAGE for page, _ in pages.leaves(root)]
+        def list_leaf_offsets(root: int) -> list[int]:
+            return [
+                int.from_bytes(page[:8], "little") * PAGE_BYTES
+                for page, _ in pages.iter_leaves(root)
+            ]
 
-        roots = [root for name, _, root in pages.tables() if table in (None, name)]
-        found = [offset for root in roots for offset in leaves(root)]
+        roots = [root for name, _, root in pages.iter_tables() if table in (None, name)]
+        offsets = [offset for root in roots for offset in list_leaf_offsets(root)]
         if table is None:
-            found += [0, PAGE, *leaves(pages.free_list[1])]
-        return found if table and found else found + leaves(pages._tables_root)
+            offsets += [0, PAGE_BYTES, *list_leaf_offsets(pages.free_list[1])]
+        return offsets if table and offsets else offsets + list_leaf_offsets(pages._tables_root)
 
 
-def _flip(page: bytes, rng: random.Random) -> bytes:
+def _flip_random_bit(page: bytes, rng: random.Random) -> bytes:
     # Zeros are mostly unused space.
-    at = rng.choice([at for at, byte in enumerate(page) if byte] or [0])
-    return page[:at] + bytes([page[at] ^ 1 << rng.randrange(8)]) + page[at + 1 :]
+    index = rng.choice([index for index, byte in enumerate(page) if byte] or [0])
+    return page[:index] + bytes([page[index] ^ 1 << rng.randrange(8)]) + page[index + 1 :]
 
 
-def _older_page(
+def _choose_stale_page(
     path: Path, older: Path, table: bytes | None, rng: random.Random
 ) -> tuple[int, bytes]:
     """Return an offset, and earlier content for the page there."""
 
-    def reader(file: Path) -> Callable[[int], bytes]:
-        with file.open("rb") as opened:
-            data = opened.read(max(_used_size(path), _used_size(older)) + PAGE)
-        return lambda offset: data[offset : offset + PAGE]
+    def make_page_reader(file: Path) -> Callable[[int], bytes]:
+        with file.open("rb") as stream:
+            data = stream.read(max(_get_used_size(path), _get_used_size(older)) + PAGE_BYTES)
+        return lambda offset: data[offset : offset + PAGE_BYTES]
 
-    now, before = reader(path), reader(older)
-    offsets = _offsets(path, table)
+    read_current, read_older = make_page_reader(path), make_page_reader(older)
+    offsets = _list_page_offsets(path, table)
     if table is None:
-        offset = rng.choice([at for at in offsets if now(at) != before(at)] or offsets)
-        return offset, before(offset).ljust(len(now(offset)), b"\0")
+        offset = rng.choice(
+            [start for start in offsets if read_current(start) != read_older(start)] or offsets
+        )
+        return offset, read_older(offset).ljust(len(read_current(offset)), b"\0")
     # The worst case: the page had the same number, and belonged to the same table.
     offset = rng.choice(offsets)
-    return offset, now(offset)[:8] + before(rng.choice(_offsets(older, table)))[8:]
+    return offset, read_current(offset)[:8] + read_older(
+        rng.choice(_list_page_offsets(older, table))
+    )[8:]

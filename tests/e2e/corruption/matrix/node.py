@@ -10,52 +10,54 @@ from typing import Any, NamedTuple
 
 import grpc
 
-from kvorum.commands.up.home import Home
-from tests.harness.member import OURS, Member
-from tests.harness.ports import two_free_ports
-from tests.harness.rpc import AUTHENTICATE, STATUS, Client, Rpc, RpcFailed
+from kvorum.commands.up.home import MemberDir
+from tests.harness.member import KVORUM_BINARY, MemberProcess
+from tests.harness.ports import find_free_port_pair
+from tests.harness.rpc import AUTHENTICATE, STATUS, GrpcClient, RpcFailedError, RpcMethod
 from tests.harness.wait import wait_for
 
 _TOKEN_ERRORS = ("invalid auth token", "user name is empty", "revision of auth store is old")
 
 
-class Access(NamedTuple):
-    """The administrator. ``home`` has the certificates if ``kvorum up`` made the cluster."""
+class AdminCredentials(NamedTuple):
+    """The administrator. ``up_dir`` has the certificates if ``kvorum up`` made the cluster."""
 
     user: str = "root"
     password: str = "for-the-matrix"
-    home: Home | None = None
+    up_dir: MemberDir | None = None
 
 
-class Node(Member):
-    """With ``home``, the member is run by ``kvorum up``."""
+class AuthenticatedMember(MemberProcess):
+    """With ``up_dir``, the member is run by ``kvorum up``."""
 
-    def __init__(self, folder: Path, name: str, access: Access, flags: list[str]) -> None:
-        super().__init__(OURS, folder / name, name=name, flags=flags)
-        self.client_port = two_free_ports()
+    def __init__(
+        self, directory: Path, name: str, credentials: AdminCredentials, flags: list[str]
+    ) -> None:
+        super().__init__(KVORUM_BINARY, directory / name, name=name, flags=flags)
+        self.client_port = find_free_port_pair()
         self.peer_port = self.client_port + 1
-        self.access = access
-        self.home: Home | None = None
+        self.credentials = credentials
+        self.up_dir: MemberDir | None = None
         self._log_start = 0
-        self._client: Client | None = None
+        self._client: GrpcClient | None = None
         self._token = ""
 
     @property
     def peer_url(self) -> str:
-        return f"{'https' if self.access.home else 'http'}://127.0.0.1:{self.peer_port}"
+        return f"{'https' if self.credentials.up_dir else 'http'}://127.0.0.1:{self.peer_port}"
 
-    def command(self) -> list[str]:
-        if self.home is not None:
-            place = [f"--listen={self.endpoint}", f"--data-dir={self.home.folder}"]
-            return [str(OURS), "up", *place, f"--name={self.name}"]
-        home = self.access.home
-        if home is None:
-            return super().command()
+    def build_command(self) -> list[str]:
+        if self.up_dir is not None:
+            flags = [f"--listen={self.endpoint}", f"--data-dir={self.up_dir.path}"]
+            return [str(KVORUM_BINARY), "up", *flags, f"--name={self.name}"]
+        up_dir = self.credentials.up_dir
+        if up_dir is None:
+            return super().build_command()
         return [
-            *(word.replace("=http://", "=https://") for word in super().command()),
-            *(f"--{side}cert-file={home.certificate}" for side in ("", "peer-")),
-            *(f"--{side}key-file={home.certificate}" for side in ("", "peer-")),
-            f"--peer-trusted-ca-file={home.authority}",
+            *(arg.replace("=http://", "=https://") for arg in super().build_command()),
+            *(f"--{prefix}cert-file={up_dir.cert_file}" for prefix in ("", "peer-")),
+            *(f"--{prefix}key-file={up_dir.cert_file}" for prefix in ("", "peer-")),
+            f"--peer-trusted-ca-file={up_dir.ca_cert_file}",
             "--peer-client-cert-auth",
         ]
 
@@ -64,7 +66,7 @@ class Node(Member):
         self._log_start = len(self.log_text())
         self.spawn()
 
-    def output(self) -> str:
+    def read_output(self) -> str:
         """Return what the current or last process has printed, without JSON's quoting."""
         lines = []
         for line in self.log_text()[self._log_start :].splitlines():
@@ -74,9 +76,9 @@ class Node(Member):
                 lines.append(line)
         return "\n".join(lines)
 
-    def server_log(self) -> str:
+    def read_server_log(self) -> str:
         """Return the log of all processes so far. ``kvorum up`` writes it to a separate file."""
-        return self.log_text() if self.home is None else Path(self.home.log).read_text()
+        return self.log_text() if self.up_dir is None else Path(self.up_dir.log_file).read_text()
 
     def close(self) -> None:
         if self.running:
@@ -84,53 +86,55 @@ class Node(Member):
         if self._client is not None:
             self._client.close()
 
-    def call_as(self, token: str, rpc: Rpc, timeout: float = 5.0, **fields: Any) -> Any:
+    def call_with_token(
+        self, token: str, rpc: RpcMethod, timeout: float = 5.0, **fields: Any
+    ) -> Any:
         """Make a call with this token, or anonymously. Raises RpcFailed."""
         if self._client is None:
-            home = self.access.home
-            tls = home and grpc.ssl_channel_credentials(Path(home.authority).read_bytes())
-            self._client = Client(self.endpoint, tls)
+            up_dir = self.credentials.up_dir
+            tls = up_dir and grpc.ssl_channel_credentials(Path(up_dir.ca_cert_file).read_bytes())
+            self._client = GrpcClient(self.endpoint, tls)
         request = rpc.request(**fields).SerializeToString()
         metadata = [("token", token)] if token else []
-        reply = self._client.raw(rpc.path, request, timeout=timeout, metadata=metadata)
+        reply = self._client.call_raw(rpc.path, request, timeout=timeout, metadata=metadata)
         if not reply.ok:
-            raise RpcFailed(reply)
+            raise RpcFailedError(reply)
         return rpc.response.FromString(reply.body)
 
-    def call(self, rpc: Rpc, timeout: float = 5.0, **fields: Any) -> Any:
+    def call(self, rpc: RpcMethod, timeout: float = 5.0, **fields: Any) -> Any:
         """Make a call as the administrator. Raises RpcFailed."""
         try:
-            return self.call_as(self._token, rpc, timeout, **fields)
-        except RpcFailed as error:
+            return self.call_with_token(self._token, rpc, timeout, **fields)
+        except RpcFailedError as error:
             if not error.reply.details.endswith(_TOKEN_ERRORS):
                 raise
-        self._token = self.log_in(self.access.user, self.access.password)
-        return self.call_as(self._token, rpc, timeout, **fields)
+        self._token = self.log_in(self.credentials.user, self.credentials.password)
+        return self.call_with_token(self._token, rpc, timeout, **fields)
 
     def log_in(self, name: str, password: str) -> str:
-        return str(self.call_as("", AUTHENTICATE, name=name, password=password).token)
+        return str(self.call_with_token("", AUTHENTICATE, name=name, password=password).token)
 
-    def retry(self, rpc: Rpc, *harmless: str, **fields: Any) -> Any:
-        """Repeat a call until it succeeds, or fails with one of the ``harmless`` messages, which
+    def call_with_retry(self, rpc: RpcMethod, *accepted_errors: str, **fields: Any) -> Any:
+        """Repeat a call until it succeeds, or fails with one of the ``accepted_errors`` messages, which
         show that an earlier attempt has succeeded."""
         errors = [""]
 
-        def attempt() -> Any:
+        def try_call() -> Any:
             assert self.running, f"{self.name} has exited"
             try:
                 return self.call(rpc, **fields)
-            except RpcFailed as error:
+            except RpcFailedError as error:
                 errors[0] = str(error)
-                return any(text in error.reply.details for text in harmless)
+                return any(text in error.reply.details for text in accepted_errors)
 
         try:
-            return wait_for(attempt, f"response to {rpc.path} from {self.name}", every=0.2)
+            return wait_for(try_call, f"response to {rpc.path} from {self.name}", interval=0.2)
         except AssertionError as error:
             error.add_note(f"last error: {errors[0]}")
             raise
 
     def is_leader(self) -> bool:
-        status = self.retry(STATUS)
+        status = self.call_with_retry(STATUS)
         return bool(status.leader == status.header.member_id)
 
     def read_all_records(self) -> None:

@@ -7,15 +7,15 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from kvorum.commands.up.home import Home
+from kvorum.commands.up.home import MemberDir
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.wal.encoder import SEGMENT_SIZE
-from tests.e2e.corruption.matrix.node import Access, Node
-from tests.e2e.corruption.matrix.plan import Run
-from tests.e2e.corruption.matrix.workload import FREQUENT_SNAPSHOTS, Workload
-from tests.harness.cluster import initial_cluster
-from tests.harness.forked import Ended, run_tool
-from tests.harness.member import OURS
+from tests.e2e.corruption.matrix.node import AdminCredentials, AuthenticatedMember
+from tests.e2e.corruption.matrix.plan import CorruptionCase
+from tests.e2e.corruption.matrix.workload import LOW_SNAPSHOT_COUNT, VerifyingWorkload
+from tests.harness.cluster import format_initial_cluster
+from tests.harness.forked import ProcessResult, run_cli_tool
+from tests.harness.member import KVORUM_BINARY
 from tests.harness.rpc import (
     MEMBER_ADD,
     MEMBER_LIST,
@@ -24,54 +24,56 @@ from tests.harness.rpc import (
     RANGE,
     STATUS,
     TXN,
-    RpcFailed,
+    RpcFailedError,
 )
 from tests.harness.wait import wait_for
 
 
-class Cluster:
+class MatrixCluster:
     """``nodes`` are the current members. ``etcd`` is the path of etcd, if the run needs it."""
 
-    def __init__(self, run: Run, folder: Path, etcd: Path | None, *, snapshots: bool) -> None:
-        self.run, self.folder, self.etcd = run, folder, etcd
-        self.workload = Workload()
-        self.access = Access()
-        self.nodes: list[Node] = []
-        self._created: list[Node] = []
+    def __init__(
+        self, case: CorruptionCase, directory: Path, etcd: Path | None, *, snapshots: bool
+    ) -> None:
+        self.case, self.directory, self.etcd = case, directory, etcd
+        self.workload = VerifyingWorkload()
+        self.credentials = AdminCredentials()
+        self.nodes: list[AuthenticatedMember] = []
+        self._created: list[AuthenticatedMember] = []
         self._flags = ["--bcrypt-cost=4"]
-        if snapshots or run.origin == "purged":
-            self._flags += [f"--snapshot-count={FREQUENT_SNAPSHOTS}", "--max-wals=1"]
-        self.victim = self._node("victim")
+        if snapshots or case.origin == "purged":
+            self._flags += [f"--snapshot-count={LOW_SNAPSHOT_COUNT}", "--max-wals=1"]
+        self.victim = self._create_node("victim")
 
     @property
-    def others(self) -> list[Node]:
+    def other_nodes(self) -> list[AuthenticatedMember]:
         return [node for node in self.nodes if node is not self.victim]
 
     def close(self) -> None:
         for node in self._created:
             node.close()
             # Each log allocates 128 MB.
-            for directory in node.folder.glob("**/wal"):
-                shutil.rmtree(directory, ignore_errors=True)
+            for wal_dir in node.directory.glob("**/wal"):
+                shutil.rmtree(wal_dir, ignore_errors=True)
 
-    def environment(self) -> dict[str, str]:
+    def get_admin_env(self) -> dict[str, str]:
         """Return the variables with which kvorumctl acts as the administrator."""
-        variables = {"ETCDCTL_USER": f"{self.access.user}:{self.access.password}"}
-        if self.access.home is not None:
-            variables["ETCDCTL_CACERT"] = self.access.home.authority
+        variables = {"ETCDCTL_USER": f"{self.credentials.user}:{self.credentials.password}"}
+        if self.credentials.up_dir is not None:
+            variables["ETCDCTL_CACERT"] = self.credentials.up_dir.ca_cert_file
         return variables
 
-    def tool(self, *command: str) -> Ended:
-        return run_tool(command, self.environment())
+    def run_tool_as_admin(self, *command: str) -> ProcessResult:
+        return run_cli_tool(command, self.get_admin_env())
 
-    def save_snapshot(self, node: Node, path: Path) -> None:
+    def save_snapshot(self, node: AuthenticatedMember, path: Path) -> None:
         scheme = node.peer_url.partition(":")[0]
         endpoint = f"--endpoints={scheme}://{node.endpoint}"
-        done = self.tool("kvorumctl", endpoint, "snapshot", "save", str(path))
-        assert done.code == 0, done.errors
+        result = self.run_tool_as_admin("kvorumctl", endpoint, "snapshot", "save", str(path))
+        assert result.code == 0, result.stderr
 
-    def _node(self, name: str, *, is_etcd: bool = False) -> Node:
-        node = Node(self.folder, name, self.access, self._flags)
+    def _create_node(self, name: str, *, is_etcd: bool = False) -> AuthenticatedMember:
+        node = AuthenticatedMember(self.directory, name, self.credentials, self._flags)
         if is_etcd:
             assert self.etcd is not None
             node.binary = self.etcd
@@ -80,129 +82,141 @@ class Cluster:
 
     def build(self) -> None:
         """Start all members. Afterwards, they have the first part of the workload."""
-        run, victim = self.run, self.victim
-        is_learner, is_etcd = run.role == "learner", run.others == "etcd"
-        if run.origin == "etcd":
+        case, victim = self.case, self.victim
+        is_learner, is_etcd = case.role == "learner", case.others == "etcd"
+        if case.origin == "etcd":
             assert self.etcd is not None
             victim.binary = self.etcd
-        if run.origin == "new" and run.role in ("leader", "follower"):
-            self._start_together([victim, *(self._node(n, is_etcd=is_etcd) for n in "ab")])
+        if case.origin == "new" and case.role in ("leader", "follower"):
+            self._start_initial_cluster(
+                [victim, *(self._create_node(n, is_etcd=is_etcd) for n in "ab")]
+            )
             return
-        joins = is_learner or run.origin in ("joined", "learner")
+        joins = is_learner or case.origin in ("joined", "learner")
         # Only Kvorum has `up`, so beside a learner, it stays the only Kvorum voter.
-        founder = self._node("a", is_etcd=is_etcd and run.origin != "up") if joins else victim
-        self._found(founder)
+        first_node = (
+            self._create_node("a", is_etcd=is_etcd and case.origin != "up") if joins else victim
+        )
+        self._bootstrap_from_origin(first_node)
         if joins:
-            victim.access = self.access
-            self.add(victim, is_learner=is_learner or run.origin == "learner")
-        if run.origin == "learner" and not is_learner:
-            self.promote(victim)
-        if run.origin == "etcd":
-            self._take_over()
-        if run.origin == "purged":
-            self._purge(founder)
-        self._resize(founder)
+            victim.credentials = self.credentials
+            self.add_member(victim, is_learner=is_learner or case.origin == "learner")
+        if case.origin == "learner" and not is_learner:
+            self.promote_learner(victim)
+        if case.origin == "etcd":
+            self._switch_victim_to_kvorum()
+        if case.origin == "purged":
+            self._force_wal_purge(first_node)
+        self._adjust_cluster_size(first_node)
 
-    def _resize(self, founder: Node) -> None:
-        run = self.run
-        if run.role == "single":
-            if founder is not self.victim:
-                self.remove(founder, via=self.victim)
+    def _adjust_cluster_size(self, first_node: AuthenticatedMember) -> None:
+        case = self.case
+        if case.role == "single":
+            if first_node is not self.victim:
+                self.remove_member(first_node, via=self.victim)
             return
-        for name in "abc"[len(self.others) : 3 if run.role == "learner" else 2]:
-            self.add(self._node(name, is_etcd=run.others == "etcd"))
+        for name in "abc"[len(self.other_nodes) : 3 if case.role == "learner" else 2]:
+            self.add_member(self._create_node(name, is_etcd=case.others == "etcd"))
 
-    def _start_together(self, nodes: list[Node]) -> None:
+    def _start_initial_cluster(self, nodes: list[AuthenticatedMember]) -> None:
         self.nodes = nodes
         for node in nodes:
-            node.initial = initial_cluster(nodes)
+            node.initial_cluster = format_initial_cluster(nodes)
             node.launch()
-        self.workload.write_first_part(nodes[0])
+        self.workload.write_initial_data(nodes[0])
 
-    def _found(self, founder: Node) -> None:
-        origin = self.run.origin
+    def _bootstrap_from_origin(self, first_node: AuthenticatedMember) -> None:
+        origin = self.case.origin
         if origin in ("snapshot", "archive"):
-            self._restore(founder)
+            self._bootstrap_from_backup(first_node)
         elif origin == "forced":
-            lost = self._node("lost")
-            self._start_together([founder, lost])
+            lost = self._create_node("lost")
+            self._start_initial_cluster([first_node, lost])
             lost.kill()
-            self.force_new_cluster(founder)
-            self.nodes = [founder]
+            self.force_new_cluster(first_node)
+            self.nodes = [first_node]
         elif origin == "up":
-            self._up(founder)
+            self._bootstrap_with_kvorum_up(first_node)
         else:
-            self._start_together([founder])
+            self._start_initial_cluster([first_node])
 
-    def force_new_cluster(self, node: Node) -> None:
+    def force_new_cluster(self, node: AuthenticatedMember) -> None:
         """Restart a member with the flag, and leave it in its settings, as operators often do."""
         node.stop()
         (node.data_dir / "member" / "forced-new-cluster").unlink(missing_ok=True)
-        if node.home is None:
+        if node.up_dir is None:
             node.flags.append("--force-new-cluster")
         else:
-            config = Path(node.home.config)
+            config = Path(node.up_dir.config_file)
             config.write_text(f"{config.read_text()}force-new-cluster: true\n")
         node.launch()
-        node.retry(RANGE, key=b"k")
-        if node.binary != OURS:  # etcd would remove all other members again at its next start
+        node.call_with_retry(RANGE, key=b"k")
+        if (
+            node.binary != KVORUM_BINARY
+        ):  # etcd would remove all other members again at its next start
             node.flags.remove("--force-new-cluster")
 
-    def _up(self, founder: Node) -> None:
-        home = founder.home = Home(str(founder.folder / "home"))
-        founder.data_dir = Path(home.data)
-        founder.launch()
-        wait_for(lambda: "--join" in founder.output(), "the output of kvorum up")
-        founder.stop()
-        with Path(home.config).open("a") as config:
+    def _bootstrap_with_kvorum_up(self, first_node: AuthenticatedMember) -> None:
+        up_dir = first_node.up_dir = MemberDir(str(first_node.directory / "home"))
+        first_node.data_dir = Path(up_dir.data_dir)
+        first_node.launch()
+        wait_for(lambda: "--join" in first_node.read_output(), "the output of kvorum up")
+        first_node.stop()
+        with Path(up_dir.config_file).open("a") as config:
             config.writelines(f"{flag[2:].replace('=', ': ')}\n" for flag in self._flags)
         # The other members share the certificate, which `up` replaces at each start.
-        shared = Home(str(self.folder / "shared"))
-        shutil.copytree(Path(home.folder, "tls"), Path(shared.folder, "tls"))
-        credentials = home.access()
+        shared = MemberDir(str(self.directory / "shared"))
+        shutil.copytree(Path(up_dir.path, "tls"), Path(shared.path, "tls"))
+        credentials = up_dir.load_access()
         assert credentials is not None
-        self.access = founder.access = Access(credentials.user, credentials.password, shared)
-        self._start_together([founder])
+        self.credentials = first_node.credentials = AdminCredentials(
+            credentials.user, credentials.password, shared
+        )
+        self._start_initial_cluster([first_node])
 
-    def _restore(self, founder: Node) -> None:
-        source = self._node("source")
-        self._start_together([source])
+    def _bootstrap_from_backup(self, first_node: AuthenticatedMember) -> None:
+        source = self._create_node("source")
+        self._start_initial_cluster([source])
         flags = [
-            f"--data-dir={founder.data_dir}",
-            f"--name={founder.name}",
-            f"--initial-cluster={founder.name}={founder.peer_url}",
-            f"--initial-advertise-peer-urls={founder.peer_url}",
-            *(["--to-etcd"] if founder.binary != OURS else []),
+            f"--data-dir={first_node.data_dir}",
+            f"--name={first_node.name}",
+            f"--initial-cluster={first_node.name}={first_node.peer_url}",
+            f"--initial-advertise-peer-urls={first_node.peer_url}",
+            *(["--to-etcd"] if first_node.binary != KVORUM_BINARY else []),
         ]
-        if self.run.origin == "snapshot":
-            self.save_snapshot(source, self.folder / "first.db")
-            restore = ["kvorumutl", "snapshot", "restore", str(self.folder / "first.db"), *flags]
+        if self.case.origin == "snapshot":
+            self.save_snapshot(source, self.directory / "first.db")
+            restore = ["kvorumutl", "snapshot", "restore", str(self.directory / "first.db"), *flags]
         else:
-            archive = (self.folder / "archive").as_uri()
+            archive = (self.directory / "archive").as_uri()
             source.stop()
             source.flags.append(f"--backup-to={archive}")
             source.launch()
             restore = ["kvorumutl", "restore", archive, *flags]
-        wait_for(lambda: self.tool(*restore).code == 0, "a backup to restore", every=1.0)
+        wait_for(
+            lambda: self.run_tool_as_admin(*restore).code == 0, "a backup to restore", interval=1.0
+        )
         source.kill()
-        self.nodes = [founder]
-        founder.launch()
+        self.nodes = [first_node]
+        first_node.launch()
 
-    def _take_over(self) -> None:
-        self.wait_until_current(self.victim)
+    def _switch_victim_to_kvorum(self) -> None:
+        self.wait_until_caught_up(self.victim)
         self.victim.stop()
-        self.victim.binary = OURS
+        self.victim.binary = KVORUM_BINARY
         self.victim.launch()
 
-    def _purge(self, via: Node) -> None:
+    def _force_wal_purge(self, via: AuthenticatedMember) -> None:
         """Fill a segment of the log with transactions that write nothing."""
-        never = pb.Compare(key=b"k", target="VERSION", version=1)
+        always_false = pb.Compare(key=b"k", target="VERSION", version=1)
         put = pb.RequestOp(request_put=pb.PutRequest(key=b"k", value=b"x" * 1_400_000))
         for _ in range(SEGMENT_SIZE // 1_400_000 + 2):
-            via.retry(TXN, compare=[never], success=[put])
-        for _ in range(2 * FREQUENT_SNAPSHOTS):
-            via.retry(TXN, compare=[never], success=[pb.RequestOp(request_put={"key": b"k"})])
-        self.wait_until_current(self.victim)
+            via.call_with_retry(TXN, compare=[always_false], success=[put])
+        for _ in range(2 * LOW_SNAPSHOT_COUNT):
+            via.call_with_retry(
+                TXN, compare=[always_false], success=[pb.RequestOp(request_put={"key": b"k"})]
+            )
+        self.wait_until_caught_up(self.victim)
         self.victim.stop()
         self.victim.launch()  # which purges right away
 
@@ -211,45 +225,47 @@ class Cluster:
 
         wait_for(is_purged, "a purged log")
 
-    def add(self, node: Node, *, is_learner: bool = False) -> None:
-        listed = [one for one in self.nodes if self.listed(one).ID] + [node]
+    def add_member(self, node: AuthenticatedMember, *, is_learner: bool = False) -> None:
+        listed = [peer for peer in self.nodes if self.get_member_list_entry(peer).ID] + [node]
         urls = [node.peer_url]
-        self.voter().retry(MEMBER_ADD, "already exists", peerURLs=urls, isLearner=is_learner)
+        self.get_running_voter().call_with_retry(
+            MEMBER_ADD, "already exists", peerURLs=urls, isLearner=is_learner
+        )
         if node not in self.nodes:
             self.nodes.append(node)
-        node.initial = initial_cluster(listed)
+        node.initial_cluster = format_initial_cluster(listed)
         node.flags.append("--initial-cluster-state=existing")
         node.launch()
-        self.wait_until_current(node)
+        self.wait_until_caught_up(node)
 
-    def remove(self, node: Node, *, via: Node) -> None:
-        via.retry(MEMBER_REMOVE, "not found", ID=self.listed(node).ID)
+    def remove_member(self, node: AuthenticatedMember, *, via: AuthenticatedMember) -> None:
+        via.call_with_retry(MEMBER_REMOVE, "not found", ID=self.get_member_list_entry(node).ID)
         self.nodes.remove(node)
         node.kill()
 
-    def promote(self, node: Node) -> None:
-        self.others[0].retry(MEMBER_PROMOTE, ID=self.listed(node).ID)
+    def promote_learner(self, node: AuthenticatedMember) -> None:
+        self.other_nodes[0].call_with_retry(MEMBER_PROMOTE, ID=self.get_member_list_entry(node).ID)
 
-    def voter(self) -> Node:
-        is_learner = self.run.role == "learner"
-        voters = self.others if is_learner and self.others else self.nodes
+    def get_running_voter(self) -> AuthenticatedMember:
+        is_learner = self.case.role == "learner"
+        voters = self.other_nodes if is_learner and self.other_nodes else self.nodes
         return next(node for node in voters if node.running)
 
-    def listed(self, node: Node) -> pb.Member:
+    def get_member_list_entry(self, node: AuthenticatedMember) -> pb.Member:
         """Return a node's entry in the member list, or an empty one."""
-        members = self.voter().retry(MEMBER_LIST, linearizable=True).members
-        return next((one for one in members if node.peer_url in one.peerURLs), pb.Member())
+        members = self.get_running_voter().call_with_retry(MEMBER_LIST, linearizable=True).members
+        return next((member for member in members if node.peer_url in member.peerURLs), pb.Member())
 
-    def wait_until_current(self, node: Node) -> None:
+    def wait_until_caught_up(self, node: AuthenticatedMember) -> None:
         """Wait until a voter or learner has applied all entries so far."""
-        wait_for(lambda: self.is_current(node), f"{node.name} to catch up", every=0.2)
+        wait_for(lambda: self.is_caught_up(node), f"{node.name} to catch up", interval=0.2)
 
-    def is_current(self, node: Node) -> bool:
-        with suppress(RpcFailed):
-            voter = self.voter()
+    def is_caught_up(self, node: AuthenticatedMember) -> bool:
+        with suppress(RpcFailedError):
+            voter = self.get_running_voter()
             # A learner cannot log in. It accepts the token once it has applied that entry.
-            token = voter.log_in(self.access.user, self.access.password)
-            applied = voter.call_as(token, STATUS).raftAppliedIndex
+            token = voter.log_in(self.credentials.user, self.credentials.password)
+            applied = voter.call_with_token(token, STATUS).raftAppliedIndex
             time.sleep(0.1)
-            return bool(node.call_as(token, STATUS).raftAppliedIndex >= applied)
+            return bool(node.call_with_token(token, STATUS).raftAppliedIndex >= applied)
         return False

@@ -8,18 +8,18 @@ from typing import Final, NamedTuple
 
 from kvorum.member.backend import Bucket, totals
 
-PAGE_DAMAGE: Final = ("flipped-bit", "zeroed-page", "older-page")
-FILE_DAMAGE: Final = ("missing", "empty", "truncated", "older-file")
-FILES: Final = ("wal", "snap", "database", "index", "manifest", "applied")
-TABLES: Final = (*map(str, Bucket), totals.TABLE)
+PAGE_CORRUPTIONS: Final = ("flipped-bit", "zeroed-page", "older-page")
+FILE_CORRUPTIONS: Final = ("missing", "empty", "truncated", "older-file")
+TARGET_FILES: Final = ("wal", "snap", "database", "index", "manifest", "applied")
+TARGET_TABLES: Final = (*map(str, Bucket), totals.TABLE_NAME)
 
 
-class Run(NamedTuple):
+class CorruptionCase(NamedTuple):
     """One combination. ``origin`` is how the damaged member's directory came to be; for a learner,
     which can only have joined, it may be that of the cluster."""
 
     origin: str
-    damage: str
+    corruption: str
     target: str
     role: str
     others: str
@@ -29,45 +29,45 @@ class Run(NamedTuple):
         return ",".join(self)
 
 
-VALUES: Final = (
+DIMENSIONS: Final = (
     ("new", "joined", "learner", "snapshot", "archive", "forced", "etcd", "up", "purged"),
-    (*PAGE_DAMAGE, *FILE_DAMAGE, "older-directory"),
-    (*FILES, *TABLES, "directory"),
+    (*PAGE_CORRUPTIONS, *FILE_CORRUPTIONS, "older-directory"),
+    (*TARGET_FILES, *TARGET_TABLES, "directory"),
     ("leader", "follower", "learner", "single"),
     ("healthy", "one-down", "frozen", "damaged", "etcd", "none"),
     ("nobody", "victim", "helper"),
 )
 
 
-def is_possible(run: Run) -> bool:
-    is_single = run.role == "single"
+def is_valid_case(case: CorruptionCase) -> bool:
+    is_single = case.role == "single"
     return (
-        (run.damage == "older-directory") == (run.target == "directory")
-        and (run.target not in TABLES or run.damage in PAGE_DAMAGE)
-        and is_single == (run.others == "none")
-        and not (is_single and run.killed == "helper")
+        (case.corruption == "older-directory") == (case.target == "directory")
+        and (case.target not in TARGET_TABLES or case.corruption in PAGE_CORRUPTIONS)
+        and is_single == (case.others == "none")
+        and not (is_single and case.killed == "helper")
     )
 
 
-def pairs(run: Run) -> set[tuple[tuple[int, str], tuple[int, str]]]:
-    return set(combinations(enumerate(run), 2))
+def get_value_pairs(case: CorruptionCase) -> set[tuple[tuple[int, str], tuple[int, str]]]:
+    return set(combinations(enumerate(case), 2))
 
 
-def possible_runs() -> list[Run]:
-    return list(filter(is_possible, map(Run._make, product(*VALUES))))
+def list_valid_cases() -> list[CorruptionCase]:
+    return list(filter(is_valid_case, map(CorruptionCase._make, product(*DIMENSIONS))))
 
 
-def pairwise(seed: int) -> list[Run]:
+def select_pairwise_cases(seed: int) -> list[CorruptionCase]:
     """Return runs that contain every possible pair. Each seed gives other runs."""
     rng = random.Random(seed)
-    candidates = [(run, pairs(run)) for run in possible_runs()]
+    candidates = [(case, get_value_pairs(case)) for case in list_valid_cases()]
     missing = set().union(*(covered for _, covered in candidates))
     chosen = []
     while missing:
-        wanted = rng.choice(sorted(missing))
-        fitting = [one for one in candidates if wanted in one[1]]
-        rng.shuffle(fitting)
-        run, covered = max(fitting, key=lambda one: len(one[1] & missing))
-        chosen.append(run)
+        pair = rng.choice(sorted(missing))
+        matching = [candidate for candidate in candidates if pair in candidate[1]]
+        rng.shuffle(matching)
+        case, covered = max(matching, key=lambda candidate: len(candidate[1] & missing))
+        chosen.append(case)
         missing -= covered
     return chosen

@@ -16,7 +16,7 @@ import sysconfig
 import time
 from types import SimpleNamespace
 
-MISSING = {
+MISSING_ATTRIBUTES = {
     os: "pipe2 fdatasync posix_fallocate posix_fadvise POSIX_FADV_ sched_getaffinity"
     " sched_setaffinity eventfd memfd_create pidfd_open splice copy_file_range getrandom getxattr"
     " setxattr listxattr removexattr O_DIRECT O_TMPFILE O_PATH O_NOATIME",
@@ -31,11 +31,11 @@ MISSING = {
 MISSING_IN_LIBC = ("prctl", "mallopt", "malloc_trim")
 OPEN_MAX = 10240
 
-_fcntl, _fsync, _symbol = fcntl.fcntl, os.fsync, ctypes.CDLL.__getitem__
+_fcntl, _fsync, _dlsym = fcntl.fcntl, os.fsync, ctypes.CDLL.__getitem__
 _getrlimit, _setrlimit = resource.getrlimit, resource.setrlimit
 
 
-def control(fd, command, argument=0):
+def fake_fcntl(fd, command, argument=0):
     if command == fcntl.F_FULLFSYNC:
         return _fsync(fd) or 0
     if command == fcntl.F_GETPATH:
@@ -43,27 +43,27 @@ def control(fd, command, argument=0):
     return _fcntl(fd, command, argument)
 
 
-def fsync(fd):
+def fake_fsync(fd):
     raise AssertionError("fsync leaves the data in the drive's cache")
 
 
-def symbol(library, name):
+def fake_dlsym(library, name):
     if name in MISSING_IN_LIBC:
         raise AttributeError(f"dlsym({name}): symbol not found")
-    return _symbol(library, name)
+    return _dlsym(library, name)
 
 
-def getrlimit(which):
+def fake_getrlimit(which):
     soft, hard = _getrlimit(which)
     return soft, resource.RLIM_INFINITY if which == resource.RLIMIT_NOFILE else hard
 
 
-def setrlimit(which, limits):
-    is_files = which == resource.RLIMIT_NOFILE
-    if which == resource.RLIMIT_DATA or (is_files and not 0 <= limits[0] <= OPEN_MAX):
+def fake_setrlimit(which, limits):
+    is_nofile = which == resource.RLIMIT_NOFILE
+    if which == resource.RLIMIT_DATA or (is_nofile and not 0 <= limits[0] <= OPEN_MAX):
         raise ValueError("current limit exceeds maximum limit")
     hard = _getrlimit(which)[1]
-    _setrlimit(which, (min(limits[0], hard), hard) if is_files else limits)
+    _setrlimit(which, (min(limits[0], hard), hard) if is_nofile else limits)
 
 
 def hide_proc(event, arguments):
@@ -75,7 +75,7 @@ sysconfig.get_config_vars()  # the name of its data file depends on the platform
 sys.platform = "darwin"
 sys.modules["caio"] = None
 sys.addaudithook(hide_proc)
-for module, text in MISSING.items():
+for module, text in MISSING_ATTRIBUTES.items():
     names = text.split()
     prefixes = tuple(name for name in names if name.endswith("_"))
     for name in dir(module):
@@ -85,6 +85,6 @@ sys.modules.pop("selectors", None)  # it may already have chosen epoll
 os.process_cpu_count = os.cpu_count  # since 3.13, it would use sched_getaffinity
 sys.modules["_scproxy"] = SimpleNamespace(_get_proxy_settings=dict, _get_proxies=dict)
 fcntl.F_GETPATH, fcntl.F_FULLFSYNC = 50, 51
-fcntl.fcntl, os.fsync, ctypes.CDLL.__getitem__ = control, fsync, symbol
-resource.getrlimit, resource.setrlimit = getrlimit, setrlimit
-setrlimit(resource.RLIMIT_NOFILE, (256, resource.RLIM_INFINITY))
+fcntl.fcntl, os.fsync, ctypes.CDLL.__getitem__ = fake_fcntl, fake_fsync, fake_dlsym
+resource.getrlimit, resource.setrlimit = fake_getrlimit, fake_setrlimit
+fake_setrlimit(resource.RLIMIT_NOFILE, (256, resource.RLIM_INFINITY))

@@ -11,89 +11,95 @@ import pytest
 
 from kvorum.testing import Cluster, Factory
 
-Story = Callable[[Cluster, random.Random], None]
+Fault = Callable[[Cluster, random.Random], None]
 
 
 @pytest.fixture(scope="session")
-def seconds(pytestconfig: pytest.Config) -> float:
+def duration_seconds(pytestconfig: pytest.Config) -> float:
     """How long a story takes: a few seconds, or up to two minutes with --promise-seconds."""
     return float(pytestconfig.getoption("promise_seconds"))
 
 
 @pytest.fixture
 def cluster(kvorum_factory: Factory) -> Iterator[Cluster]:
-    with kvorum_factory.cluster() as made:
-        yield made
+    with kvorum_factory.cluster() as started:
+        yield started
 
 
-def kill(cluster: Cluster, rng: random.Random) -> None:
+def kill_random_member(cluster: Cluster, rng: random.Random) -> None:
     member = rng.choice(cluster.members)
     member.kill()
     member.restart()
 
 
-def kill_the_leader(cluster: Cluster, rng: random.Random) -> None:
+def kill_leader(cluster: Cluster, rng: random.Random) -> None:
     member = cluster.leader()
     member.kill()
     cluster.leader()
     member.restart()
 
 
-def pause(cluster: Cluster, rng: random.Random) -> None:
+def pause_random_member(cluster: Cluster, rng: random.Random) -> None:
     member = rng.choice(cluster.members)
     member.pause()
     cluster.leader()
     member.resume()
 
 
-def cut_off(cluster: Cluster, rng: random.Random) -> None:
+def isolate_random_member(cluster: Cluster, rng: random.Random) -> None:
     member = rng.choice(cluster.members)
     member.isolate()
     cluster.leader()
     member.heal()
 
 
-def compact(cluster: Cluster, rng: random.Random) -> None:
+def compact_history(cluster: Cluster, rng: random.Random) -> None:
     rng.choice(cluster.members).compact()
 
 
-TROUBLES = (kill, kill_the_leader, pause, cut_off, compact)
+FAULTS = (
+    kill_random_member,
+    kill_leader,
+    pause_random_member,
+    isolate_random_member,
+    compact_history,
+)
 
 
 @contextmanager
-def trouble(
-    cluster: Cluster, seed: int, kinds: tuple[Story, ...] = TROUBLES
+def inject_faults(
+    cluster: Cluster, seed: int, faults: tuple[Fault, ...] = FAULTS
 ) -> Iterator[list[str]]:
     """While the body runs, one member after the other is killed, paused, cut off or compacted. The
     list says what happened."""
-    over = threading.Event()
-    happened: list[str] = []
+    stop_event = threading.Event()
+    injected: list[str] = []
     failures: list[BaseException] = []
 
-    def go_on() -> None:
+    def inject_until_stopped() -> None:
         rng = random.Random(seed)
         try:
-            while not over.is_set():
-                story = rng.choice(kinds)
-                happened.append(story.__name__)
-                story(cluster, rng)
-                over.wait(rng.uniform(0, 0.5))
+            while not stop_event.is_set():
+                fault = rng.choice(faults)
+                injected.append(fault.__name__)
+                fault(cluster, rng)
+                stop_event.wait(rng.uniform(0, 0.5))
         except BaseException as error:
             failures.append(error)
 
-    thread = threading.Thread(target=go_on)
+    thread = threading.Thread(target=inject_until_stopped)
     thread.start()
     try:
-        yield happened
+        yield injected
     finally:
-        over.set()
+        stop_event.set()
         thread.join()
-    assert not failures, (happened, failures)
+    assert not failures, (injected, failures)
 
 
 @pytest.fixture
-def troubled(cluster: Cluster, seed: int) -> Iterator[Cluster]:
+def faulty_cluster(cluster: Cluster, seed: int) -> Iterator[Cluster]:
     """A cluster in trouble, until the test is over."""
-    with trouble(cluster, seed) as happened:
+    with inject_faults(cluster, seed) as injected:
         yield cluster
-    print(f"seed {seed}: {' '.join(happened)}")
+    print(f"seed {seed}: {' '.join(injected)}")

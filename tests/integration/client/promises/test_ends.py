@@ -12,21 +12,21 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from kvorum import Change, Client, Refused, Stale, Unavailable
-from kvorum.client.blocking.line import Line
+from kvorum import Client, InvalidRequest, StaleMirror, Unavailable, WatchEvent
+from kvorum.client.blocking.line import Connection
 from kvorum.client.methods import LEASES
-from kvorum.client.session import Send
+from kvorum.client.session import SendStep
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.testing import Cluster, Factory, Member
-from tests.harness.portable import posix_only, python
+from tests.harness.portable import make_python_command, posix_only
 
-PATIENCE = 60
+TIMEOUT_SECONDS = 60
 
 
 @pytest.fixture
 def member(kvorum_factory: Factory) -> Iterator[Member]:
-    with kvorum_factory.member() as made:
-        yield made
+    with kvorum_factory.member() as started:
+        yield started
 
 
 @pytest.fixture
@@ -35,31 +35,31 @@ def db(member: Member) -> Iterator[Client]:
         yield client
 
 
-def leases(db: Client) -> int:
-    return len(db._transport.run(db._view.ask(LEASES, pb.LeaseLeasesRequest())).leases)
+def count_leases(db: Client) -> int:
+    return len(db._transport.run(db._view.call(LEASES, pb.LeaseLeasesRequest())).leases)
 
 
-HELD = ("mirror()", "lock('L', ttl=600)", "lease(ttl=600)", "announce('A', 'x', ttl=600)")
+RESOURCE_CALLS = ("mirror()", "lock('L', ttl=600)", "lease(ttl=600)", "announce('A', 'x', ttl=600)")
 
 
-@pytest.mark.parametrize("held", HELD)
-def test_the_end_of_a_program_gives_back_what_it_holds(
-    member: Member, db: Client, held: str
-) -> None:
-    program = f"""
+@pytest.mark.parametrize("resource", RESOURCE_CALLS)
+def test_process_exit_releases_resources(member: Member, db: Client, resource: str) -> None:
+    script = f"""
 from contextlib import ExitStack
 from kvorum import Client
 db = Client({member.endpoint!r})
 stack = ExitStack()
-kept = stack.enter_context(db.{held})
+kept = stack.enter_context(db.{resource})
 """
-    done = subprocess.run(python(program), capture_output=True, timeout=PATIENCE, check=True)
-    assert (done.stdout, done.stderr) == (b"", b"")
-    assert not leases(db)
+    result = subprocess.run(
+        make_python_command(script), capture_output=True, timeout=TIMEOUT_SECONDS, check=True
+    )
+    assert (result.stdout, result.stderr) == (b"", b"")
+    assert not count_leases(db)
 
 
-def test_a_loop_that_ends_gives_back_what_is_held(member: Member, db: Client) -> None:
-    program = f"""
+def test_event_loop_shutdown_releases_resources(member: Member, db: Client) -> None:
+    script = f"""
 import asyncio
 from kvorum import AsyncClient
 async def main():
@@ -69,62 +69,62 @@ async def main():
     await kept.__aenter__()
 asyncio.run(main())
 """
-    subprocess.run(python(program), timeout=PATIENCE, check=True)
-    assert not leases(db)
+    subprocess.run(make_python_command(script), timeout=TIMEOUT_SECONDS, check=True)
+    assert not count_leases(db)
 
 
-def test_a_client_that_is_forgotten_says_so_and_ends(member: Member, db: Client) -> None:
+def test_unclosed_client_warns_and_stops_its_thread(member: Member, db: Client) -> None:
     before = set(threading.enumerate())
 
-    def forget() -> list[threading.Thread]:
-        forgotten = Client(member.endpoint)
-        with forgotten.lease():
+    def leak_client() -> list[threading.Thread]:
+        leaked = Client(member.endpoint)
+        with leaked.lease():
             return list(set(threading.enumerate()) - before)
 
     with pytest.warns(ResourceWarning, match=f"client of http://{member.endpoint} was not closed"):
-        (thread,) = forget()
-    thread.join(PATIENCE)
+        (thread,) = leak_client()
+    thread.join(TIMEOUT_SECONDS)
     assert not thread.is_alive()
 
 
-def test_a_call_that_ends_after_its_client_leaves_no_connection(
+def test_call_finishing_after_close_leaks_no_connection(
     member: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     db = Client(member.endpoint)
-    carry_out = Line.call
+    original_call = Connection.call
 
-    def call(line: Line, send: Send) -> bytes:
+    def close_then_call(connection: Connection, send: SendStep) -> bytes:
         db.close()
-        return carry_out(line, send)
+        return original_call(connection, send)
 
-    monkeypatch.setattr(Line, "call", call)
-    with pytest.raises(Refused):
+    monkeypatch.setattr(Connection, "call", close_then_call)
+    with pytest.raises(InvalidRequest):
         db.get("a", revision=1 << 40)
     assert not db._transport._close_idle()
 
 
 @pytest.mark.parametrize("endpoint", ["unix:/missing", "127.0.0.1:1"])
-def test_a_socket_that_cannot_connect_is_closed(endpoint: str) -> None:
+def test_socket_is_closed_after_failed_connect(endpoint: str) -> None:
     gc.collect()  # or the garbage of earlier tests would warn, too
-    with warnings.catch_warnings(record=True) as told:
+    with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", ResourceWarning)
         with Client(endpoint, timeout=0.1) as db, pytest.raises(Unavailable):
             db.get("a")
         gc.collect()
-    assert not told
+    assert not caught
 
 
-def test_what_nobody_has_any_more_is_given_back(db: Client) -> None:
-    held = db.announce("forgotten", "", ttl=600)
+def test_unreferenced_resource_is_released(db: Client) -> None:
+    resource = db.announce("forgotten", "", ttl=600)
     with db.watch("forgotten") as changes:
-        held.__enter__()
-        assert changes.wait(PATIENCE).entry
-        del held
-        assert changes.wait(PATIENCE).entry is None
+        resource.__enter__()
+        assert changes.wait(TIMEOUT_SECONDS).entry
+        del resource
+        assert changes.wait(TIMEOUT_SECONDS).entry is None
 
 
 @posix_only("fork")
-def test_a_mirror_says_that_it_does_not_work_in_a_fork(db: Client) -> None:
+def test_mirror_raises_in_forked_child(db: Client) -> None:
     with db.mirror() as mirror:
         child = os.fork()
         if not child:
@@ -137,7 +137,7 @@ def test_a_mirror_says_that_it_does_not_work_in_a_fork(db: Client) -> None:
         assert os.waitpid(child, 0)[1] == 0
 
 
-CALLS: dict[str, Callable[[Client], object]] = {
+BLOCKING_CALLS: dict[str, Callable[[Client], object]] = {
     "get": lambda db: db.get("a"),
     "lock": lambda db: db.lock("a").__enter__(),
     "mirror": lambda db: db.mirror().__enter__(),
@@ -145,22 +145,22 @@ CALLS: dict[str, Callable[[Client], object]] = {
 }
 
 
-@pytest.mark.parametrize("call", CALLS)
-def test_a_call_that_would_wait_for_its_own_thread_is_refused(db: Client, call: str) -> None:
-    told = threading.Event()
+@pytest.mark.parametrize("call", BLOCKING_CALLS)
+def test_blocking_call_from_callback_is_rejected(db: Client, call: str) -> None:
+    callback_done = threading.Event()
 
-    def on_change(_: Change) -> None:
+    def on_change(_: WatchEvent) -> None:
         with pytest.raises(RuntimeError, match="another thread"):
-            CALLS[call](db)
-        told.set()
+            BLOCKING_CALLS[call](db)
+        callback_done.set()
 
     with db.mirror(on_change=on_change):
         db.put("a", "")
-        assert told.wait(PATIENCE)
+        assert callback_done.wait(TIMEOUT_SECONDS)
 
 
 @pytest.mark.slow
-def test_a_mirror_that_gets_too_old_says_so(cluster: Cluster) -> None:
+def test_mirror_reports_becoming_stale_and_fresh(cluster: Cluster) -> None:
     stale, fresh = threading.Event(), threading.Event()
     with (
         Client(*cluster.endpoints) as db,
@@ -171,12 +171,12 @@ def test_a_mirror_that_gets_too_old_says_so(cluster: Cluster) -> None:
         others = cluster.members[1:]
         for member in others:
             member.pause()
-        assert stale.wait(PATIENCE)
-        with pytest.raises(Stale):
+        assert stale.wait(TIMEOUT_SECONDS)
+        with pytest.raises(StaleMirror):
             mirror["a"]
         for member in others:
             member.resume()
-        assert fresh.wait(PATIENCE)
+        assert fresh.wait(TIMEOUT_SECONDS)
         while mirror.age > 4:  # a busy machine may be late once more
             time.sleep(0.01)
         assert mirror["a"].text == ""

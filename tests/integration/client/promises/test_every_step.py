@@ -24,21 +24,21 @@ from kvorum import AsyncClient, Client
 from kvorum.client.methods import LEASES
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.testing import Factory, Member
-from tests.harness.plugin import refreeze
+from tests.harness.plugin import reset_gc_freeze
 from tests.harness.portable import posix_only
 
-TTL: Final = 2
-PATIENCE: Final = 60
-EACH: Final = 5
+TTL_SECONDS: Final = 2
+TIMEOUT_SECONDS: Final = 60
+FORK_INTERVAL_LINES: Final = 5
 """So many lines are between two forks, as each child takes its time. With 1, each line has one."""
-SOURCE: Final = str(Path(kvorum.client.__file__).parent)
-Line = tuple[str, int]
+CLIENT_SOURCE_DIR: Final = str(Path(kvorum.client.__file__).parent)
+SourceLine = tuple[str, int]
 
-LOCKS: Final = count()
+LOCK_IDS: Final = count()
 """Each has a name of its own: one that was left behind is there until its time is up."""
-KINDS: Final[dict[str, Callable[[Any, int], Any]]] = {
+RESOURCE_FACTORIES: Final[dict[str, Callable[[Any, int], Any]]] = {
     "lease": lambda db, ttl: db.lease(ttl=ttl),
-    "lock": lambda db, ttl: db.lock(f"lock/{next(LOCKS)}", ttl=ttl),
+    "lock": lambda db, ttl: db.lock(f"lock/{next(LOCK_IDS)}", ttl=ttl),
     "announce": lambda db, ttl: db.announce("service", "here", ttl=ttl),
     "mirror": lambda db, _: db.mirror(prefix="service"),
     "watch": lambda db, _: db.watch(prefix="service"),
@@ -46,29 +46,33 @@ KINDS: Final[dict[str, Callable[[Any, int], Any]]] = {
 }
 
 
-class Planted(KeyboardInterrupt):
+class InjectedInterrupt(KeyboardInterrupt):
     """Raised on purpose, as by Ctrl-C."""
 
 
 @pytest.fixture(scope="module")
 def member(kvorum_factory: Factory) -> Iterator[Member]:
-    with kvorum_factory.member() as made:
-        yield made
+    with kvorum_factory.member() as started:
+        yield started
 
 
 @contextmanager
-def tracing(at_line: Callable[[Line], object], files: str = SOURCE) -> Iterator[None]:
+def trace_lines(
+    on_line: Callable[[SourceLine], object], path_prefix: str = CLIENT_SOURCE_DIR
+) -> Iterator[None]:
     """Call a function before each line of the client's that this thread runs; or of one of its
     files, which takes much less time."""
 
-    thread = threading.get_ident()
+    thread_id = threading.get_ident()
 
     def trace(frame: FrameType, event: str, _: object) -> Any:
         # Under gevent, the other threads are traced, too.
-        if threading.get_ident() != thread or not frame.f_code.co_filename.startswith(files):
+        if threading.get_ident() != thread_id or not frame.f_code.co_filename.startswith(
+            path_prefix
+        ):
             return None
         if event == "line":
-            at_line((frame.f_code.co_filename, frame.f_lineno))
+            on_line((frame.f_code.co_filename, frame.f_lineno))
         return trace
 
     sys.settrace(trace)
@@ -76,243 +80,263 @@ def tracing(at_line: Callable[[Line], object], files: str = SOURCE) -> Iterator[
         yield
     finally:
         sys.settrace(None)
-        thread = None  # suspended frames keep `trace`, and may be resumed during a later call
+        thread_id = None  # suspended frames keep `trace`, and may be resumed during a later call
 
 
-def blocking(member: Member, kind: str) -> None:
-    with Client(member.endpoint) as db, KINDS[kind](db, TTL):
+def use_resource_blocking(member: Member, kind: str) -> None:
+    with Client(member.endpoint) as db, RESOURCE_FACTORIES[kind](db, TTL_SECONDS):
         pass
 
 
-def in_a_loop(member: Member, kind: str) -> None:
-    asyncio.run(held(member, kind))
+def use_resource_in_new_loop(member: Member, kind: str) -> None:
+    asyncio.run(use_resource_async(member, kind))
 
 
-async def held(member: Member, kind: str) -> None:
-    async with AsyncClient(member.endpoint) as db, KINDS[kind](db, TTL):
+async def use_resource_async(member: Member, kind: str) -> None:
+    async with AsyncClient(member.endpoint) as db, RESOURCE_FACTORIES[kind](db, TTL_SECONDS):
         pass
 
 
-Story = Callable[[Member, str], None]
+Scenario = Callable[[Member, str], None]
 
 
-def lines(member: Member, story: Story) -> dict[Line, str]:
+def collect_executed_lines(member: Member, scenario: Scenario) -> dict[SourceLine, str]:
     """Each line that stories of all kinds pass, with one of these."""
-    found: dict[Line, str] = {}
+    kind_by_line: dict[SourceLine, str] = {}
     for _ in range(2):
-        found.clear()  # what is done once in a process, such as imports, is not done again
-        for kind in KINDS:
-            with tracing(lambda line, kind=kind: found.setdefault(line, kind)):
-                story(member, kind)
-    return found
+        kind_by_line.clear()  # what is done once in a process, such as imports, is not done again
+        for kind in RESOURCE_FACTORIES:
+            with trace_lines(lambda line, kind=kind: kind_by_line.setdefault(line, kind)):
+                scenario(member, kind)
+    return kind_by_line
 
 
 @contextmanager
-def nothing_left(member: Member) -> Iterator[None]:
+def assert_no_leaks(member: Member) -> Iterator[None]:
     """After the body, the server has no lease, and this process no new thread or file."""
     threads, files = threading.active_count(), len(os.listdir("/proc/self/fd"))
-    reporting, sys.unraisablehook = sys.unraisablehook, lambda _: None  # it would keep objects
+    original_hook, sys.unraisablehook = sys.unraisablehook, lambda _: None  # it would keep objects
     try:
         yield
     finally:
-        sys.unraisablehook = reporting
-    end = time.monotonic() + PATIENCE
+        sys.unraisablehook = original_hook
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     with Client(member.endpoint) as db:
         while True:
             gc.collect()
-            leases = db._transport.run(db._view.ask(LEASES, pb.LeaseLeasesRequest())).leases
+            leases = db._transport.run(db._view.call(LEASES, pb.LeaseLeasesRequest())).leases
             db._transport._close_idle()
-            left = (
+            leaked = (
                 len(leases),
                 threading.active_count() - threads,
                 len(os.listdir("/proc/self/fd")) - files,
             )
-            if max(left) <= 0:
+            if max(leaked) <= 0:
                 return
-            assert time.monotonic() < end, f"leases, threads, files: {left}"
+            assert time.monotonic() < deadline, f"leases, threads, files: {leaked}"
             time.sleep(0.1)
 
 
-def once(point: Line, act: Callable[[], object]) -> Callable[[Line], None]:
+def call_once_at_line(
+    point: SourceLine, action: Callable[[], object]
+) -> Callable[[SourceLine], None]:
     """Does something before a line is run for the first time."""
-    left = [act]
+    pending = [action]
 
-    def at_line(line: Line) -> None:
-        if line == point and left:
-            left.pop()()
+    def on_line(line: SourceLine) -> None:
+        if line == point and pending:
+            pending.pop()()
 
-    return at_line
+    return on_line
 
 
-def interrupt() -> None:
-    raise Planted
+def raise_interrupt() -> None:
+    raise InjectedInterrupt
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("story", [blocking, in_a_loop])
-def test_an_interrupt_at_any_line(member: Member, story: Story) -> None:
-    points = lines(member, story)
+@pytest.mark.parametrize("scenario", [use_resource_blocking, use_resource_in_new_loop])
+def test_interrupt_at_any_line_leaks_nothing(member: Member, scenario: Scenario) -> None:
+    points = collect_executed_lines(member, scenario)
     assert len(points) > 500
-    with nothing_left(member):
+    with assert_no_leaks(member):
         for point, kind in points.items():
-            with suppress(Planted), tracing(once(point, interrupt), point[0]):
-                story(member, kind)
+            with (
+                suppress(InjectedInterrupt),
+                trace_lines(call_once_at_line(point, raise_interrupt), point[0]),
+            ):
+                scenario(member, kind)
 
 
-def test_a_watch_that_is_interrupted_and_read_on_loses_nothing(member: Member) -> None:
+def test_interrupted_watch_resumes_without_losing_events(member: Member) -> None:
     with Client(member.endpoint) as db, db.watch("watched") as changes:
-        points: dict[Line, None] = {}
+        points: dict[SourceLine, None] = {}
         for _ in range(2):
             db.put("watched", "")
-            with tracing(lambda line: points.setdefault(line)):
-                changes.wait(PATIENCE)
+            with trace_lines(lambda line: points.setdefault(line)):
+                changes.wait(TIMEOUT_SECONDS)
         assert len(points) > 50
         for point in points:
             written = [db.put("watched", ""), db.put("watched", "")]
-            with suppress(Planted), tracing(once(point, interrupt), point[0]):
-                assert changes.wait(PATIENCE).revision == written[0]
-            left = [revision for revision in written if revision > changes.revision]
-            assert [changes.wait(PATIENCE).revision for _ in left] == left
+            with (
+                suppress(InjectedInterrupt),
+                trace_lines(call_once_at_line(point, raise_interrupt), point[0]),
+            ):
+                assert changes.wait(TIMEOUT_SECONDS).revision == written[0]
+            unread = [revision for revision in written if revision > changes.revision]
+            assert [changes.wait(TIMEOUT_SECONDS).revision for _ in unread] == unread
 
 
-class Hurried:
+class CancellationInjector:
     """A coroutine whose task is cancelled at some of its steps, those where it has to wait."""
 
-    def __init__(self, work: Coroutine[Any, Any, None], steps: range) -> None:
-        self.work = work
-        self.steps = steps
-        self.taken = 0
+    def __init__(self, coroutine: Coroutine[Any, Any, None], cancel_at: range) -> None:
+        self.coroutine = coroutine
+        self.cancel_at = cancel_at
+        self.steps_taken = 0
 
     def __await__(self) -> Generator[Any, Any, None]:
-        act: Callable[[Any], Any] = self.work.send
+        resume: Callable[[Any], Any] = self.coroutine.send
         value: Any = None
         task = asyncio.current_task()
         assert task is not None
         while True:
             try:
-                awaited = act(value)
+                awaited = resume(value)
             except StopIteration:
                 return
-            if self.taken in self.steps:
+            if self.steps_taken in self.cancel_at:
                 task.cancel()
-            self.taken += 1
+            self.steps_taken += 1
             try:
                 value = yield awaited
-                act = self.work.send
+                resume = self.coroutine.send
             except BaseException as error:
-                act, value = self.work.throw, error
+                resume, value = self.coroutine.throw, error
 
 
-@pytest.mark.parametrize("how_often", [1, 2, 1000])
-def test_a_cancellation_at_any_await(member: Member, how_often: int) -> None:
-    async def hurry(kind: str) -> None:
+@pytest.mark.parametrize("cancellations", [1, 2, 1000])
+def test_cancellation_at_any_await_leaks_nothing(member: Member, cancellations: int) -> None:
+    async def cancel_at_each_step(kind: str) -> None:
         for first in count():
-            hurried = Hurried(held(member, kind), range(first, first + how_often))
+            injector = CancellationInjector(
+                use_resource_async(member, kind), range(first, first + cancellations)
+            )
             with suppress(asyncio.CancelledError):
-                await asyncio.create_task(_awaited(hurried))
-            if hurried.taken <= first:
+                await asyncio.create_task(_await_injector(injector))
+            if injector.steps_taken <= first:
                 return
 
-    with nothing_left(member):
-        for kind in KINDS:
-            asyncio.run(hurry(kind))
+    with assert_no_leaks(member):
+        for kind in RESOURCE_FACTORIES:
+            asyncio.run(cancel_at_each_step(kind))
 
 
-async def _awaited(hurried: Hurried) -> None:
-    await hurried
+async def _await_injector(injector: CancellationInjector) -> None:
+    await injector
 
 
 @contextmanager
-def frozen() -> Iterator[None]:
+def freeze_gc() -> Iterator[None]:
     """Meanwhile, children look for garbage in what is new, and not in all of pytest."""
     gc.freeze()
     try:
         yield
     finally:
-        refreeze()
+        reset_gc_freeze()
 
 
-def leave(_: Client) -> None:
+def exit_child(_: Client) -> None:
     """As at the end of a child that was forked in a body."""
     sys.exit()
 
 
-def work(db: Client) -> None:
+def use_client_in_child(db: Client) -> None:
     """As in a child that another thread has forked: nobody there goes on with what was begun."""
     db.put("child", "")
-    with db.lease(ttl=TTL) as lease:
+    with db.lease(ttl=TTL_SECONDS) as lease:
         assert lease.held
     os._exit(0)
 
 
-TAKING_AND_GIVING_BACK: Final = ("background.py", "held.py", "holding.py", "keeping.py")
+RESOURCE_LIFECYCLE_FILES: Final = ("background.py", "held.py", "holding.py", "keeping.py")
 
 
-async def work_in_a_loop(endpoint: str, parents: AsyncClient) -> None:
+async def use_async_client_in_child(endpoint: str, parent_client: AsyncClient) -> None:
     with suppress(RuntimeError):  # unless nobody had used it yet
-        await parents.get("child")
+        await parent_client.get("child")
     async with AsyncClient(endpoint) as db:
         await db.get("child")
 
 
 @pytest.mark.slow
 @posix_only("fork")
-def test_a_fork_at_any_line_in_a_loop(member: Member) -> None:
+def test_async_client_survives_fork_at_any_line(member: Member) -> None:
     """Each child works with a loop of its own and ends as those of multiprocessing do; the parent
     has what it had. One that ends its copy of the loop breaks that of its parent, without us."""
-    forked: dict[Line, int] = {}
-    seen: set[Line] = set()
+    exit_statuses: dict[SourceLine, int] = {}
+    seen: set[SourceLine] = set()
 
-    async def story(kind: str) -> None:
+    async def scenario(kind: str) -> None:
         async with AsyncClient(member.endpoint) as db:
 
-            def fork(line: Line) -> None:
-                if line in seen or Path(line[0]).name not in TAKING_AND_GIVING_BACK:
+            def fork(line: SourceLine) -> None:
+                if line in seen or Path(line[0]).name not in RESOURCE_LIFECYCLE_FILES:
                     return
                 seen.add(line)
-                if len(seen) % EACH != 0:
+                if len(seen) % FORK_INTERVAL_LINES != 0:
                     return
                 child = os.fork()
                 if child:
-                    forked[line] = os.waitpid(child, 0)[1]
+                    exit_statuses[line] = os.waitpid(child, 0)[1]
                     return
                 sys.settrace(None)
-                signal.alarm(PATIENCE)  # ends a child that waits for ever
+                signal.alarm(TIMEOUT_SECONDS)  # ends a child that waits for ever
                 try:
-                    asyncio.run(work_in_a_loop(member.endpoint, db))
+                    asyncio.run(use_async_client_in_child(member.endpoint, db))
                     gc.collect()
                     os._exit(0)
                 finally:
                     os._exit(1)
 
-            with tracing(fork):
-                async with KINDS[kind](db, 10 * PATIENCE) as held:
+            with trace_lines(fork):
+                async with RESOURCE_FACTORIES[kind](db, 10 * TIMEOUT_SECONDS) as resource:
                     await db.put("parent", "")
-                    assert getattr(held, "held", True)
+                    assert getattr(resource, "held", True)
 
-    with frozen(), nothing_left(member):
-        for kind in KINDS:
-            asyncio.run(story(kind))
-    assert len(forked) > 200 // EACH
-    assert not any(forked.values()), [line for line, status in forked.items() if status]
+    with freeze_gc(), assert_no_leaks(member):
+        for kind in RESOURCE_FACTORIES:
+            asyncio.run(scenario(kind))
+    assert len(exit_statuses) > 200 // FORK_INTERVAL_LINES
+    assert not any(exit_statuses.values()), [
+        line for line, status in exit_statuses.items() if status
+    ]
 
 
 @pytest.mark.slow
 @posix_only("fork")
-def test_a_fork_at_any_line(member: Member) -> None:
+def test_blocking_client_survives_fork_at_any_line(member: Member) -> None:
     """The child ends, and the parent has what it had."""
-    points = [item for item in lines(member, blocking).items() if "/blocking/" in item[0][0]]
+    points = [
+        item
+        for item in collect_executed_lines(member, use_resource_blocking).items()
+        if "/blocking/" in item[0][0]
+    ]
     assert len(points) > 200
-    hanging = []
-    with frozen():
-        for (point, kind), then in zip(points[::EACH], cycle((leave, work)), strict=False):
+    failures = []
+    with freeze_gc():
+        for (point, kind), child_action in zip(
+            points[::FORK_INTERVAL_LINES], cycle((exit_child, use_client_in_child)), strict=False
+        ):
             with Client(member.endpoint) as db:
-                if not _forked(db, kind, point, then):
-                    hanging.append((point, kind, then))
-    assert not hanging
+                if not _fork_at_line(db, kind, point, child_action):
+                    failures.append((point, kind, child_action))
+    assert not failures
 
 
-def _forked(db: Client, kind: str, point: Line, then: Callable[[Client], None]) -> bool:
+def _fork_at_line(
+    db: Client, kind: str, point: SourceLine, child_action: Callable[[Client], None]
+) -> bool:
     """Whether the child has come to an end without an error."""
     children = []
 
@@ -320,12 +344,15 @@ def _forked(db: Client, kind: str, point: Line, then: Callable[[Client], None]) 
         children.append(os.fork())
         if not children[0]:
             sys.settrace(None)
-            signal.alarm(PATIENCE)  # ends a child that waits for ever
-            then(db)
+            signal.alarm(TIMEOUT_SECONDS)  # ends a child that waits for ever
+            child_action(db)
 
     try:
-        with tracing(once(point, fork), point[0]), KINDS[kind](db, PATIENCE) as held:
-            assert getattr(held, "held", True)
+        with (
+            trace_lines(call_once_at_line(point, fork), point[0]),
+            RESOURCE_FACTORIES[kind](db, TIMEOUT_SECONDS) as resource,
+        ):
+            assert getattr(resource, "held", True)
     except SystemExit:
         os._exit(0)
     finally:

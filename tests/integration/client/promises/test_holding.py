@@ -9,83 +9,83 @@ import time
 
 import pytest
 
-from kvorum import AsyncClient, Client, Lease, Lost, OutcomeUnknown, Unavailable
+from kvorum import AsyncClient, Client, Lease, LeaseLost, OutcomeUnknown, Unavailable
 from kvorum.testing import Cluster
 
-TTL = 2
-ENOUGH = 4
+TTL_SECONDS = 2
+MIN_ACQUISITIONS = 4
 """Locks that somebody must have had before the test may end, however great the trouble is."""
 
 
-def test_there_are_never_two_holders(troubled: Cluster, seconds: float) -> None:
-    holding: set[int] = set()
+def test_lock_never_has_two_holders(faulty_cluster: Cluster, duration_seconds: float) -> None:
+    holders: set[int] = set()
     tokens: list[int] = []
-    faults: list[object] = []
-    end = time.monotonic() + seconds
+    violations: list[object] = []
+    deadline = time.monotonic() + duration_seconds
 
-    def work(number: int) -> None:
-        with Client(*troubled.endpoints) as db:
-            while time.monotonic() < end or len(tokens) < ENOUGH:
+    def contend_for_lock(worker_id: int) -> None:
+        with Client(*faulty_cluster.endpoints) as db:
+            while time.monotonic() < deadline or len(tokens) < MIN_ACQUISITIONS:
                 try:
-                    with db.lock("one", ttl=TTL, timeout=5) as lock:
+                    with db.lock("one", ttl=TTL_SECONDS, timeout=5) as lock:
                         tokens.append(lock.token)
-                        hold(lock, number)
-                except (Lost, Unavailable, OutcomeUnknown, TimeoutError):
+                        check_sole_holder(lock, worker_id)
+                except (LeaseLost, Unavailable, OutcomeUnknown, TimeoutError):
                     continue
 
-    def hold(lock: Lease, number: int) -> None:
+    def check_sole_holder(lock: Lease, worker_id: int) -> None:
         until = time.monotonic() + 0.05
         while lock.held and time.monotonic() < until:
-            holding.add(number)
-            others = holding - {number}
+            holders.add(worker_id)
+            others = holders - {worker_id}
             if others and lock.held:
-                faults.append((time.monotonic(), number, others))
-            holding.discard(number)
+                violations.append((time.monotonic(), worker_id, others))
+            holders.discard(worker_id)
 
-    threads = [threading.Thread(target=work, args=(n,)) for n in range(4)]
+    threads = [threading.Thread(target=contend_for_lock, args=(n,)) for n in range(4)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert not faults
+    assert not violations
     assert len(set(tokens)) == len(tokens)
 
 
-def test_a_lease_that_nobody_can_renew_is_told(cluster: Cluster) -> None:
-    def hold(db: Client) -> None:
+def test_lease_loss_is_reported_when_renewal_fails(cluster: Cluster) -> None:
+    def hold_lease_without_quorum(db: Client) -> None:
         lost = threading.Event()
-        with db.lease(ttl=TTL, on_lost=lost.set) as lease:
+        with db.lease(ttl=TTL_SECONDS, on_lost=lost.set) as lease:
             for member in cluster.members[:2]:
                 member.kill()
             assert lost.wait(60)
             assert not lease.held
 
-    with Client(*cluster.endpoints) as db, pytest.raises(Lost):
-        hold(db)
+    with Client(*cluster.endpoints) as db, pytest.raises(LeaseLost):
+        hold_lease_without_quorum(db)
 
 
-def test_the_body_is_cancelled(cluster: Cluster) -> None:
-    async def lead() -> None:
-        async with AsyncClient(*cluster.endpoints) as db, db.lead("scheduler", ttl=TTL):
+def test_with_block_is_canceled_when_leadership_is_lost(cluster: Cluster) -> None:
+    async def lead_without_quorum() -> None:
+        async with AsyncClient(*cluster.endpoints) as db, db.lead("scheduler", ttl=TTL_SECONDS):
             for member in cluster.members[:2]:
                 await asyncio.to_thread(member.pause)
             await asyncio.sleep(60)
             raise AssertionError("it went on")
 
-    with pytest.raises(Lost):
-        asyncio.run(lead())
+    with pytest.raises(LeaseLost):
+        asyncio.run(lead_without_quorum())
 
 
 @pytest.mark.slow
-def test_what_is_announced_is_there_again_after_an_outage(cluster: Cluster) -> None:
-    with Client(*cluster.endpoints) as db, db.announce("service/1", "here", ttl=TTL):
+def test_announced_key_is_restored_after_outage(cluster: Cluster) -> None:
+    with Client(*cluster.endpoints) as db, db.announce("service/1", "here", ttl=TTL_SECONDS):
         for member in cluster.members:
             member.kill()
-        time.sleep(TTL + 1)
+        time.sleep(TTL_SECONDS + 1)
         for member in cluster.members:
             member.restart()
         with db.mirror(prefix="service/") as services:
-            end = time.monotonic() + 20
+            deadline = time.monotonic() + 20
             while "service/1" not in services or services["service/1"].version < 1:
-                assert time.monotonic() < end
+                assert time.monotonic() < deadline
                 time.sleep(0.05)

@@ -12,60 +12,60 @@ from itertools import count, groupby
 
 import pytest
 
-from kvorum import AsyncClient, Change, Client, Entry, OutcomeUnknown, Put, Unavailable
+from kvorum import AsyncClient, Client, Entry, OutcomeUnknown, Put, Unavailable, WatchEvent
 from kvorum.testing import Cluster
 from kvorum.testing.history import Event, KeyValue
 from kvorum.testing.watch_guarantees import Response, Watch, check_watch
 
-LAST = "last"
+SENTINEL_KEY = "last"
 
 
-class Writer(threading.Thread):
+class WriterThread(threading.Thread):
     """Writes pairs of new keys, each once, and notes what it was told."""
 
-    def __init__(self, db: Client, name: str, over: threading.Event) -> None:
+    def __init__(self, db: Client, name: str, stop_event: threading.Event) -> None:
         super().__init__()
-        self.done: dict[str, int] = {}
+        self.acknowledged: dict[str, int] = {}
         self.unknown: set[str] = set()
-        self.refused: set[str] = set()
+        self.not_applied: set[str] = set()
         self.has_written = threading.Event()
         self._db = db
         self._name = name
-        self._over = over
+        self._stop_event = stop_event
 
     def run(self) -> None:
         for number in count():
-            if self._over.is_set():
+            if self._stop_event.is_set():
                 return
             key = f"{self._name}/{number}"
             try:
-                self.done[key] = self._db.commit(
+                self.acknowledged[key] = self._db.commit(
                     Put(f"{key}/a", "1"), Put(f"{key}/b", "2")
                 ).revision
                 self.has_written.set()
             except OutcomeUnknown:
                 self.unknown.add(key)
             except Unavailable:
-                self.refused.add(key)
+                self.not_applied.add(key)
 
 
-def watched(db: Client, changes: list[Change]) -> None:
+def collect_events(db: Client, changes: list[WatchEvent]) -> None:
     with db.watch() as watch:
         for change in watch:
             changes.append(change)
-            if change.key == LAST:
+            if change.key == SENTINEL_KEY:
                 return
 
 
-async def watched_too(endpoints: list[str], changes: list[Change]) -> None:
+async def collect_events_async(endpoints: list[str], changes: list[WatchEvent]) -> None:
     """In pieces: each watch goes on from the revision that the one before had reached."""
     async with AsyncClient(*endpoints) as db:
         after = 0
-        while not changes or changes[-1].key != LAST:
+        while not changes or changes[-1].key != SENTINEL_KEY:
             async with db.watch(after=after) as watch:
                 for _ in range(100):
                     changes.append(await anext(watch))
-                    if changes[-1].key == LAST:
+                    if changes[-1].key == SENTINEL_KEY:
                         return
                 after = watch.revision
                 # Of a revision that was handed out in part, all comes again.
@@ -74,37 +74,41 @@ async def watched_too(endpoints: list[str], changes: list[Change]) -> None:
 
 
 @pytest.mark.slow
-def test_no_change_is_lost_doubled_or_out_of_order(cluster: Cluster, seconds: float) -> None:
-    over = threading.Event()
-    told: list[Change] = []
-    told_too: list[Change] = []
+def test_watch_events_are_never_lost_duplicated_or_reordered(
+    cluster: Cluster, duration_seconds: float
+) -> None:
+    stop_event = threading.Event()
+    events: list[WatchEvent] = []
+    async_events: list[WatchEvent] = []
     with Client(*cluster.endpoints, timeout=10) as db:
-        writers = [Writer(db, f"w{n}", over) for n in range(3)]
-        watching = [
-            threading.Thread(target=watched, args=(db, told)),
-            threading.Thread(target=lambda: asyncio.run(watched_too(cluster.endpoints, told_too))),
+        writers = [WriterThread(db, f"w{n}", stop_event) for n in range(3)]
+        watchers = [
+            threading.Thread(target=collect_events, args=(db, events)),
+            threading.Thread(
+                target=lambda: asyncio.run(collect_events_async(cluster.endpoints, async_events))
+            ),
         ]
-        for thread in (*watching, *writers):
+        for thread in (*watchers, *writers):
             thread.start()
         for writer in writers:  # a leader that is killed at once may take all first writes with it
             assert writer.has_written.wait(60)
-        harm(cluster, seconds)
-        over.set()
+        inject_member_faults(cluster, duration_seconds)
+        stop_event.set()
         for writer in writers:
             writer.join()
-        final = settled(db)
-        for thread in watching:
+        final = read_final_entries(db)
+        for thread in watchers:
             thread.join(60)
             assert not thread.is_alive()
-    judge(writers, final)
-    for changes in told, told_too:
-        check(changes, final)
+    check_write_outcomes(writers, final)
+    for changes in events, async_events:
+        check_watch_events(changes, final)
 
 
-def harm(cluster: Cluster, seconds: float) -> None:
+def inject_member_faults(cluster: Cluster, seconds: float) -> None:
     """Everything but a compaction that overtakes the watches: that ends them, rightly."""
-    end = time.monotonic() + seconds
-    while time.monotonic() < end:
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline:
         leader = cluster.leader()
         leader.kill()
         cluster.leader()
@@ -118,35 +122,35 @@ def harm(cluster: Cluster, seconds: float) -> None:
         follower.heal()
 
 
-def settled(db: Client) -> list[Entry]:
+def read_final_entries(db: Client) -> list[Entry]:
     """All that is there in the end."""
     while True:
         try:
-            db.put(LAST, "")
+            db.put(SENTINEL_KEY, "")
             return list(db.range())
         except (Unavailable, OutcomeUnknown):
             continue
 
 
-def judge(writers: Sequence[Writer], final: list[Entry]) -> None:
+def check_write_outcomes(writers: Sequence[WriterThread], final: list[Entry]) -> None:
     """What was told to the writers is true, and nothing was written twice."""
-    there = {entry.key: entry for entry in final}
-    twice = [entry for entry in final if entry.version != 1 and entry.key != LAST]
-    assert not twice
-    assert any(writer.done for writer in writers)
+    stored = {entry.key: entry for entry in final}
+    duplicates = [entry for entry in final if entry.version != 1 and entry.key != SENTINEL_KEY]
+    assert not duplicates
+    assert any(writer.acknowledged for writer in writers)
     for writer in writers:
-        for key, revision in writer.done.items():
-            assert there[f"{key}/a"].mod_revision == there[f"{key}/b"].mod_revision == revision
-        for key in writer.refused:
-            assert f"{key}/a" not in there, f"{key} was called undone"
+        for key, revision in writer.acknowledged.items():
+            assert stored[f"{key}/a"].mod_revision == stored[f"{key}/b"].mod_revision == revision
+        for key in writer.not_applied:
+            assert f"{key}/a" not in stored, f"{key} was called undone"
         for key in writer.unknown:
-            assert (f"{key}/a" in there) == (f"{key}/b" in there)
+            assert (f"{key}/a" in stored) == (f"{key}/b" in stored)
 
 
-def check(changes: list[Change], final: list[Entry]) -> None:
+def check_watch_events(changes: list[WatchEvent], final: list[Entry]) -> None:
     """By the checker of watches. What is there was written once: it is all that happened."""
     writes = {
-        revision: tuple(Event("put", pair_of(entry)) for entry in entries)
+        revision: tuple(Event("put", entry_to_key_value(entry)) for entry in entries)
         for revision, entries in groupby(
             sorted(final, key=lambda entry: (entry.mod_revision, entry.key)),
             key=lambda entry: entry.mod_revision,
@@ -154,16 +158,20 @@ def check(changes: list[Change], final: list[Entry]) -> None:
     }
     responses = [
         Response(
-            revision, tuple(Event("put", pair_of(c.entry)) for c in some if c.entry is not None)
+            revision,
+            tuple(Event("put", entry_to_key_value(c.entry)) for c in group if c.entry is not None),
         )
-        for revision, some in groupby(changes, key=lambda change: change.revision)
+        for revision, group in groupby(changes, key=lambda change: change.revision)
     ]
     watch = Watch(b"\0", b"\0", start=changes[0].revision, responses=responses)
     assert not check_watch(watch, writes, until=changes[-1].revision)
-    assert Counter(change.key for change in changes if change.key != LAST).most_common(1)[0][1] == 1
+    assert (
+        Counter(change.key for change in changes if change.key != SENTINEL_KEY).most_common(1)[0][1]
+        == 1
+    )
 
 
-def pair_of(entry: Entry) -> KeyValue:
+def entry_to_key_value(entry: Entry) -> KeyValue:
     return KeyValue(
         entry.key.encode(),
         entry.value,
@@ -175,9 +183,11 @@ def pair_of(entry: Entry) -> KeyValue:
 
 
 @pytest.mark.slow
-def test_a_mirror_is_true_again_after_every_trouble(troubled: Cluster, seconds: float) -> None:
-    with Client(*troubled.endpoints, timeout=10) as db, db.mirror(prefix="k") as copy:
-        end = time.monotonic() + seconds
+def test_mirror_catches_up_after_every_fault(
+    faulty_cluster: Cluster, duration_seconds: float
+) -> None:
+    with Client(*faulty_cluster.endpoints, timeout=10) as db, db.mirror(prefix="k") as mirror:
+        deadline = time.monotonic() + duration_seconds
         for number in count():
             try:
                 db.put(f"k{number % 50}", str(number))
@@ -185,7 +195,7 @@ def test_a_mirror_is_true_again_after_every_trouble(troubled: Cluster, seconds: 
                     db.delete(f"k{number % 31}")
             except (Unavailable, OutcomeUnknown):
                 continue
-            if time.monotonic() > end:
+            if time.monotonic() > deadline:
                 break
         while True:
             try:
@@ -193,5 +203,5 @@ def test_a_mirror_is_true_again_after_every_trouble(troubled: Cluster, seconds: 
                 break
             except Unavailable:
                 continue
-        copy.wait(timeout=60)
-        assert dict(copy) == final
+        mirror.wait(timeout=60)
+        assert dict(mirror) == final

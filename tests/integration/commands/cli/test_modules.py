@@ -10,7 +10,7 @@ import grpc
 
 from kvorum.common.pb import etcdserverpb as pb
 
-PROGRAM = """
+MEMBER_SCRIPT = """
 import sys
 
 from kvorum.common.fast_imports import import_trees
@@ -36,7 +36,7 @@ async def main():
 asyncio.run(main())
 """
 
-SELDOM = (
+LAZY_MODULES = (
     "bcrypt",
     "cryptography",
     "dns",
@@ -74,8 +74,8 @@ SELDOM = (
 )
 
 
-def test_puts_and_gets_load_nothing_that_is_seldom_used(tmp_path: Path) -> None:
-    command = [sys.executable, "-c", PROGRAM, str(tmp_path / "data")]
+def test_puts_and_gets_import_no_rarely_used_modules(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", MEMBER_SCRIPT, str(tmp_path / "data")]
     with subprocess.Popen(command, stdin=-1, stdout=-1, text=True) as member:
         assert member.stdin is not None
         assert member.stdout is not None
@@ -89,4 +89,4 @@ def test_puts_and_gets_load_nothing_that_is_seldom_used(tmp_path: Path) -> None:
         member.stdin.flush()
         loaded = set(member.stdout.readline().split())
     assert "kvorum.member.api.rpc.kv" in loaded
-    assert loaded.isdisjoint(SELDOM), loaded & set(SELDOM)
+    assert loaded.isdisjoint(LAZY_MODULES), loaded & set(LAZY_MODULES)

@@ -13,10 +13,10 @@ from typing import IO, Any
 
 import pytest
 
-from tests.harness.forked import launcher
+from tests.harness.forked import get_fork_server
 
 # A server process whose member does what the test wants, so that rare moments come at once.
-STAND_IN = """
+FAKE_SERVER_SCRIPT = """
 import asyncio, signal, sys
 from types import SimpleNamespace
 signal.signal(signal.SIGHUP, signal.SIG_DFL)  # which nohup ignores
@@ -44,37 +44,37 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
-BARE = {name: os.environ[name] for name in ("PATH", "PYTHONPATH") if name in os.environ}
+MINIMAL_ENV = {name: os.environ[name] for name in ("PATH", "PYTHONPATH") if name in os.environ}
 
 
-class Process:
+class ServerProcess:
     def __init__(self, command: list[str], env: dict[str, str]) -> None:
-        reading, writing = os.pipe()
-        self.stderr: IO[str] = open(reading)  # noqa: SIM115 - closed with the test
-        with open(writing, "wb") as errors, open(os.devnull, "wb") as out:
-            self.process = launcher().start(command, env, out, errors=errors)
-        self.seen: list[dict[str, Any]] = []
+        read_fd, write_fd = os.pipe()
+        self.stderr: IO[str] = open(read_fd)  # noqa: SIM115 - closed with the test
+        with open(write_fd, "wb") as errors, open(os.devnull, "wb") as out:
+            self.process = get_fork_server().spawn(command, env, out, stderr=errors)
+        self.records: list[dict[str, Any]] = []
 
-    def wait_for(self, msg: str) -> dict[str, Any]:
+    def wait_for_log(self, msg: str) -> dict[str, Any]:
         for line in self.stderr:
             record: dict[str, Any] = json.loads(line)
-            self.seen.append(record)
+            self.records.append(record)
             if record["msg"] == msg:
                 return record
-        raise AssertionError(f"no {msg!r} in {self.seen}")
+        raise AssertionError(f"no {msg!r} in {self.records}")
 
-    def send(self, number: signal.Signals) -> None:
-        self.process.send_signal(number)
+    def send_signal(self, signum: signal.Signals) -> None:
+        self.process.send_signal(signum)
 
-    def end(self) -> int:
+    def wait_for_exit(self) -> int:
         """The exit code; what was still unread of standard error is kept."""
-        self.seen += [json.loads(line) for line in self.stderr]
+        self.records += [json.loads(line) for line in self.stderr]
         return self.process.wait()
 
 
 @pytest.fixture
-def processes() -> Iterator[list[Process]]:
-    started: list[Process] = []
+def processes() -> Iterator[list[ServerProcess]]:
+    started: list[ServerProcess] = []
     yield started
     for process in started:
         process.process.kill()
@@ -83,79 +83,81 @@ def processes() -> Iterator[list[Process]]:
 
 
 @pytest.fixture
-def stand_in(processes: list[Process], tmp_path: Path) -> Any:
-    def start(
+def fake_server_factory(processes: list[ServerProcess], tmp_path: Path) -> Any:
+    def start_server(
         *, start: str = "pass", stop: str = "pass", flags: tuple[str, ...] = (), **env: str
-    ) -> Process:
-        code = STAND_IN.format(start=start, stop=stop)
+    ) -> ServerProcess:
+        code = FAKE_SERVER_SCRIPT.format(start=start, stop=stop)
         command = [sys.executable, "-c", code, f"--data-dir={tmp_path}/d", *flags]
-        process = Process(command, {**BARE, **env})
+        process = ServerProcess(command, {**MINIMAL_ENV, **env})
         processes.append(process)
         return process
 
     (tmp_path / "d/member").mkdir(parents=True)  # a real start makes it
-    return start
+    return start_server
 
 
-UP = "successfully notified init daemon"
+READY_MESSAGE = "successfully notified init daemon"
 
 
 @pytest.mark.parametrize(
-    ("number", "name"), [(signal.SIGTERM, "terminated"), (signal.SIGINT, "interrupt")]
+    ("signum", "name"), [(signal.SIGTERM, "terminated"), (signal.SIGINT, "interrupt")]
 )
-def test_a_signal_stops_cleanly_and_then_ends_the_process(
-    stand_in: Any, number: signal.Signals, name: str
+def test_signal_stops_member_cleanly_and_then_exits(
+    fake_server_factory: Any, signum: signal.Signals, name: str
 ) -> None:
-    process = stand_in(stop="run.log.get_logger().info('stopped')")
-    process.wait_for(UP)
-    process.send(number)
-    assert process.wait_for("received signal; shutting down")["signal"] == name
-    assert process.wait_for("stopped")
-    assert process.end() == -number
-    assert {record["level"] for record in process.seen} <= {"info", "warn"}
+    process = fake_server_factory(stop="run.log.get_logger().info('stopped')")
+    process.wait_for_log(READY_MESSAGE)
+    process.send_signal(signum)
+    assert process.wait_for_log("received signal; shutting down")["signal"] == name
+    assert process.wait_for_log("stopped")
+    assert process.wait_for_exit() == -signum
+    assert {record["level"] for record in process.records} <= {"info", "warn"}
 
 
-def test_a_second_signal_ends_it_at_once(stand_in: Any) -> None:
-    process = stand_in(stop="await self.died")
-    process.wait_for(UP)
-    process.send(signal.SIGTERM)
-    process.wait_for("received signal; shutting down")
-    process.send(signal.SIGINT)
-    assert process.end() == -signal.SIGINT
+def test_second_signal_exits_immediately(fake_server_factory: Any) -> None:
+    process = fake_server_factory(stop="await self.died")
+    process.wait_for_log(READY_MESSAGE)
+    process.send_signal(signal.SIGTERM)
+    process.wait_for_log("received signal; shutting down")
+    process.send_signal(signal.SIGINT)
+    assert process.wait_for_exit() == -signal.SIGINT
 
 
-def test_a_signal_during_the_start_ends_it_at_once(stand_in: Any) -> None:
-    process = stand_in(start="run.log.get_logger().info('starting'); await self.died")
-    process.wait_for("starting")
-    process.send(signal.SIGINT)
-    assert process.end() == -signal.SIGINT
+def test_signal_during_startup_exits_immediately(fake_server_factory: Any) -> None:
+    process = fake_server_factory(start="run.log.get_logger().info('starting'); await self.died")
+    process.wait_for_log("starting")
+    process.send_signal(signal.SIGINT)
+    assert process.wait_for_exit() == -signal.SIGINT
 
 
-SURVIVED = "USR1 USR2 PIPE ALRM XCPU XFSZ VTALRM PROF WINCH IO PWR RTMAX CHLD CONT URG"
+IGNORED_SIGNALS = "USR1 USR2 PIPE ALRM XCPU XFSZ VTALRM PROF WINCH IO PWR RTMAX CHLD CONT URG"
 """What a running etcd 3.5.1 takes no notice of, each of them tried."""
 
 
-def test_signals_that_etcd_survives(stand_in: Any) -> None:
-    process = stand_in()
-    process.wait_for(UP)
-    for name in SURVIVED.split():
-        process.send(signal.Signals[f"SIG{name}"])
-    process.send(signal.SIGTERM)
-    assert process.wait_for("received signal; shutting down")
-    assert process.end() == -signal.SIGTERM
+def test_server_ignores_same_signals_as_etcd(fake_server_factory: Any) -> None:
+    process = fake_server_factory()
+    process.wait_for_log(READY_MESSAGE)
+    for name in IGNORED_SIGNALS.split():
+        process.send_signal(signal.Signals[f"SIG{name}"])
+    process.send_signal(signal.SIGTERM)
+    assert process.wait_for_log("received signal; shutting down")
+    assert process.wait_for_exit() == -signal.SIGTERM
 
 
-@pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGRTMIN])
-def test_signals_that_end_etcd_at_once(stand_in: Any, number: signal.Signals) -> None:
-    process = stand_in()
-    process.wait_for(UP)
-    process.send(number)
-    assert process.end() == -number
-    assert "received signal; shutting down" not in {record["msg"] for record in process.seen}
+@pytest.mark.parametrize("signum", [signal.SIGHUP, signal.SIGRTMIN])
+def test_fatal_signals_exit_immediately_like_etcd(
+    fake_server_factory: Any, signum: signal.Signals
+) -> None:
+    process = fake_server_factory()
+    process.wait_for_log(READY_MESSAGE)
+    process.send_signal(signum)
+    assert process.wait_for_exit() == -signum
+    assert "received signal; shutting down" not in {record["msg"] for record in process.records}
 
 
 @pytest.mark.parametrize(
-    ("raising", "error", "is_bug"),
+    ("exception", "error", "is_bug"),
     [
         ("StartError('listen x: taken')", "listen x: taken", False),
         ("OSError(28, 'No space left')", "[Errno 28] No space left", False),
@@ -164,19 +166,19 @@ def test_signals_that_end_etcd_at_once(stand_in: Any, number: signal.Signals) ->
         ("ValueError('oops')", "oops", True),
     ],
 )
-def test_a_failed_start_is_one_fatal_line(
-    stand_in: Any, raising: str, error: str, is_bug: bool
+def test_failed_start_logs_one_fatal_line(
+    fake_server_factory: Any, exception: str, error: str, is_bug: bool
 ) -> None:
-    process = stand_in(start=f"raise {raising}")
-    assert process.end() == 1
-    *_, last = process.seen
+    process = fake_server_factory(start=f"raise {exception}")
+    assert process.wait_for_exit() == 1
+    *_, last = process.records
     assert (last["level"], last["msg"], last["error"]) == ("fatal", "failed to start", error)
     assert ("stacktrace" in last) == is_bug
-    assert [record["level"] for record in process.seen].count("fatal") == 1
+    assert [record["level"] for record in process.records].count("fatal") == 1
 
 
-def test_nothing_but_log_lines_reaches_standard_error(stand_in: Any) -> None:
-    """`wait_for` and `end` read every line as JSON."""
+def test_stderr_contains_only_log_records(fake_server_factory: Any) -> None:
+    """`wait_for_log` and `wait_for_exit` read every line as JSON."""
     start = (
         "import logging, threading, warnings; "
         "logging.getLogger('asyncio').error('slow %s', 'callback'); "
@@ -185,41 +187,41 @@ def test_nothing_but_log_lines_reaches_standard_error(stand_in: Any) -> None:
         "t = threading.Thread(target=lambda: [][1], name='w'); t.start(); t.join(); "
         "self.lost = asyncio.ensure_future(asyncio.sleep(0))"
     )
-    process = stand_in(start=start)
-    process.wait_for(UP)
-    process.send(signal.SIGTERM)
-    assert process.end() == -signal.SIGTERM
-    by_msg = {record["msg"]: record for record in process.seen}
+    process = fake_server_factory(start=start)
+    process.wait_for_log(READY_MESSAGE)
+    process.send_signal(signal.SIGTERM)
+    assert process.wait_for_exit() == -signal.SIGTERM
+    by_msg = {record["msg"]: record for record in process.records}
     assert by_msg["slow callback"]["logger"] == "asyncio"
     assert by_msg["exception in a thread"]["thread"] == "w"
     assert by_msg["exception in a thread"]["error"] == "list index out of range"
     assert any("UserWarning: old" in msg for msg in by_msg)
-    assert any(record.get("error") == "division by zero" for record in process.seen)
+    assert any(record.get("error") == "division by zero" for record in process.records)
 
 
-def test_tells_the_init_daemon(stand_in: Any, tmp_path: Path) -> None:
+def test_server_notifies_systemd_when_ready(fake_server_factory: Any, tmp_path: Path) -> None:
     path = str(tmp_path / "notify")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as daemon:
         daemon.bind(path)
         daemon.settimeout(20)
-        process = stand_in(NOTIFY_SOCKET=path)
+        process = fake_server_factory(NOTIFY_SOCKET=path)
         assert daemon.recv(100) == b"READY=1"
-        process.wait_for(UP)
+        process.wait_for_log(READY_MESSAGE)
 
 
-def test_an_init_daemon_that_does_not_listen_is_no_reason_to_stop(
-    stand_in: Any, tmp_path: Path
+def test_server_keeps_running_if_systemd_notification_fails(
+    fake_server_factory: Any, tmp_path: Path
 ) -> None:
-    process = stand_in(NOTIFY_SOCKET=str(tmp_path / "none"))
-    process.wait_for("failed to notify systemd for readiness")
-    process.send(signal.SIGTERM)
-    assert process.end() == -signal.SIGTERM
+    process = fake_server_factory(NOTIFY_SOCKET=str(tmp_path / "none"))
+    process.wait_for_log("failed to notify systemd for readiness")
+    process.send_signal(signal.SIGTERM)
+    assert process.wait_for_exit() == -signal.SIGTERM
 
 
-def test_raises_the_limit_of_open_files(stand_in: Any) -> None:
+def test_server_raises_open_file_limit(fake_server_factory: Any) -> None:
     start = "import resource; run.log.get_logger().info('files', limit=list(" + (
         "resource.getrlimit(resource.RLIMIT_NOFILE)))"
     )
-    process = stand_in(start=start)
-    soft, hard = process.wait_for("files")["limit"]
+    process = fake_server_factory(start=start)
+    soft, hard = process.wait_for_log("files")["limit"]
     assert soft == hard

@@ -14,15 +14,15 @@ from kvorum.commands.tools.options import BOOL, STRING, Command, Flag, Invocatio
 from kvorum.commands.tools.program import COMPLETION_COMMAND, main
 
 
-def keys(call: Invocation) -> list[str]:
-    assert call["limit"] in ("", "3")
+def complete_keys(invocation: Invocation) -> list[str]:
+    assert invocation["limit"] in ("", "3")
     return ["/a/b", "/a/c:d", "/x"]
 
 
-TOOL = Command(
+ROOT_COMMAND = Command(
     "tool",
     "a tool",
-    shared=[Flag("write-out", STRING, "format", short="w", choices=["json", "simple"])],
+    shared_flags=[Flag("write-out", STRING, "format", short="w", choices=["json", "simple"])],
     commands=[
         Command(
             "get",
@@ -39,7 +39,7 @@ TOOL = Command(
 
 
 @pytest.mark.parametrize(
-    ("line", "words"),
+    ("line", "expected"),
     [
         ("g", ["get\tget keys", "grow\tgrow"]),
         ("get --l", ["--limit\tn"]),
@@ -50,47 +50,50 @@ TOOL = Command(
         ("get --bogus a", []),
     ],
 )
-def test_words_that_a_line_may_go_on_with(
-    line: str, words: list[str], capsys: pytest.CaptureFixture[str]
+def test_completion_lists_commands_flags_and_choices(
+    line: str, expected: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(TOOL, ["__complete", *line.split(" ")]) == 0
-    assert capsys.readouterr().out.splitlines() == words
+    assert main(ROOT_COMMAND, ["__complete", *line.split(" ")]) == 0
+    assert capsys.readouterr().out.splitlines() == expected
 
 
-def test_a_command_completes_its_own_words(
+def test_command_completes_its_own_arguments(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvorum.commands.tools.program.load", lambda place: keys)
-    main(TOOL, ["__complete", "get", "--limit", "3", "--prefix", "/a"])
+    monkeypatch.setattr(
+        "kvorum.commands.tools.program.import_function", lambda target: complete_keys
+    )
+    main(ROOT_COMMAND, ["__complete", "get", "--limit", "3", "--prefix", "/a"])
     assert capsys.readouterr().out.splitlines() == ["/a/b\t", "/a/c:d\t"]
 
 
 @pytest.mark.skipif(shutil.which("bash") is None, reason="there is no bash")
 @pytest.mark.parametrize(
-    ("line", "given", "offered"),
+    ("line", "current_word", "expected"),
     [
         ("tool ge", "ge", ["get"]),
         ("tool get --write-out=js", "js", ["json"]),
         ("tool get /a/c:", ":", [":d"]),
     ],
 )
-def test_bash_is_offered_the_rest_of_its_word(
-    tmp_path: Path, line: str, given: str, offered: list[str]
+def test_bash_completes_only_the_current_word(
+    tmp_path: Path, line: str, current_word: str, expected: list[str]
 ) -> None:
     """Bash has cut the line at = and colons, and replaces only the last part."""
-    fake = tmp_path / "tool"
-    answers = {"ge": "get", "--write-out=js": "--write-out=json", "/a/c:": "/a/c:d"}
+    fake_tool = tmp_path / "tool"
+    completions = {"ge": "get", "--write-out=js": "--write-out=json", "/a/c:": "/a/c:d"}
     cases = "".join(
-        f"    {word}) printf '%s\\tx\\n' '{answer}' ;;\n" for word, answer in answers.items()
+        f"    {word}) printf '%s\\tx\\n' '{candidate}' ;;\n"
+        for word, candidate in completions.items()
     )
-    fake.write_text(f'#!/bin/sh\nfor last; do :; done\ncase "$last" in\n{cases}esac\n')
-    fake.chmod(0o755)
+    fake_tool.write_text(f'#!/bin/sh\nfor last; do :; done\ncase "$last" in\n{cases}esac\n')
+    fake_tool.chmod(0o755)
     script = (
-        f"{completion.SCRIPTS['bash'].replace('TOOL', 'tool')}\ncompopt() {{ :; }}\n"
-        f"COMP_LINE='{line}' COMP_POINT={len(line)} COMP_WORDS=(tool '{given}') COMP_CWORD=1\n"
+        f"{completion.COMPLETION_SCRIPTS['bash'].replace('TOOL', 'tool')}\ncompopt() {{ :; }}\n"
+        f"COMP_LINE='{line}' COMP_POINT={len(line)} COMP_WORDS=(tool '{current_word}') COMP_CWORD=1\n"
         "_tool; printf '%s\\n' \"${COMPREPLY[@]}\"\n"
     )
-    done = subprocess.run(
+    result = subprocess.run(
         ["bash", "-c", script],
         env={**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"},
         capture_output=True,
@@ -98,4 +101,4 @@ def test_bash_is_offered_the_rest_of_its_word(
         timeout=20,
         check=True,
     )
-    assert done.stdout.splitlines() == offered
+    assert result.stdout.splitlines() == expected

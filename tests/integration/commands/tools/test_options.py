@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.commands.tools.environ import add_environment
-from kvorum.commands.tools.errors import Failure, UsageError
+from kvorum.commands.tools.environ import apply_env_flags
+from kvorum.commands.tools.errors import CommandError, UsageError
 from kvorum.commands.tools.options import (
     BOOL,
     DURATION,
@@ -15,10 +15,10 @@ from kvorum.commands.tools.options import (
     Command,
     Flag,
     Invocation,
-    parse,
+    parse_command_line,
 )
 
-GET = Command(
+GET_COMMAND = Command(
     "get",
     "get keys",
     "x:y",
@@ -26,29 +26,29 @@ GET = Command(
     Flag("prefix", BOOL, "p"),
     Flag("order", STRING, "o"),
 )
-TOOL = Command(
+ROOT_COMMAND = Command(
     "tool",
     "a tool",
-    shared=[
+    shared_flags=[
         Flag("write-out", STRING, "w", short="w", default="simple"),
         Flag("endpoints", STRINGS, "e", default=["a:1"]),
         Flag("timeout", DURATION, "t", default=5.0),
         Flag("hex", BOOL, "h"),
     ],
     commands=[
-        GET,
+        GET_COMMAND,
         Command("snapshot", "s", commands=[Command("save", "s", "x:y")]),
         Command("status", "s", "x:y"),
     ],
 )
 
 
-def call(line: str) -> Invocation:
-    return parse(TOOL, line.split(" "))
+def parse_line(line: str) -> Invocation:
+    return parse_command_line(ROOT_COMMAND, line.split(" "))
 
 
 @pytest.mark.parametrize(
-    ("line", "words", "given"),
+    ("line", "args", "flags"),
     [
         ("get a b", ["a", "b"], {}),
         ("get a --limit 3 b", ["a", "b"], {"limit": 3}),
@@ -71,19 +71,23 @@ def call(line: str) -> Invocation:
         ("ge a", ["a"], {}),
     ],
 )
-def test_flags_may_stand_anywhere(line: str, words: list[str], given: dict[str, object]) -> None:
-    found = call(line)
-    assert found.command is GET
-    assert (found.words, found.given) == (words, given)
+def test_flags_can_appear_anywhere(line: str, args: list[str], flags: dict[str, object]) -> None:
+    invocation = parse_line(line)
+    assert invocation.command is GET_COMMAND
+    assert (invocation.args, invocation.explicit_flags) == (args, flags)
 
 
-def test_flags_that_are_not_given_have_their_defaults() -> None:
-    found = call("get a --limit 3")
-    assert (found["limit"], found["write-out"], found["prefix"]) == (3, "simple", False)
+def test_omitted_flags_have_default_values() -> None:
+    invocation = parse_line("get a --limit 3")
+    assert (invocation["limit"], invocation["write-out"], invocation["prefix"]) == (
+        3,
+        "simple",
+        False,
+    )
 
 
 @pytest.mark.parametrize(
-    ("line", "text"),
+    ("line", "message"),
     [
         ("get --bogus=1 a", "unknown flag: --bogus"),
         ("get --pre a", "unknown flag: --pre"),
@@ -112,23 +116,23 @@ def test_flags_that_are_not_given_have_their_defaults() -> None:
         ),
     ],
 )
-def test_bad_flags_are_refused_in_the_same_words(line: str, text: str) -> None:
+def test_invalid_flags_get_same_errors_as_in_etcdctl(line: str, message: str) -> None:
     with pytest.raises(UsageError) as raised:
-        call(line)
-    assert str(raised.value) == text
-    assert raised.value.path == [TOOL, GET]
+        parse_line(line)
+    assert str(raised.value) == message
+    assert raised.value.path == [ROOT_COMMAND, GET_COMMAND]
     assert raised.value.code == 1
 
 
-def test_a_name_that_may_mean_two_commands_means_none() -> None:
-    assert [part.name for part in call("sn sa").path] == ["tool", "snapshot", "save"]
-    with pytest.raises(Failure, match='unknown command "s" for "tool"'):
-        call("s")
+def test_ambiguous_command_prefix_is_rejected() -> None:
+    assert [part.name for part in parse_line("sn sa").path] == ["tool", "snapshot", "save"]
+    with pytest.raises(CommandError, match='unknown command "s" for "tool"'):
+        parse_line("s")
 
 
-def test_variables_stand_in_for_flags(capsys: pytest.CaptureFixture[str]) -> None:
-    found = call("get --hex a")
+def test_environment_variables_set_global_flags(capsys: pytest.CaptureFixture[str]) -> None:
+    invocation = parse_line("get --hex a")
     environ = {"ENDPOINTS": "b,c", "WRITE_OUT": "", "LIMIT": "3", "API": "3"}
-    add_environment(found, {"OTHER": "x", **{f"ETCDCTL_{k}": v for k, v in environ.items()}})
-    assert found.given == {"hex": True, "endpoints": ["b", "c"]}
+    apply_env_flags(invocation, {"OTHER": "x", **{f"ETCDCTL_{k}": v for k, v in environ.items()}})
+    assert invocation.explicit_flags == {"hex": True, "endpoints": ["b", "c"]}
     assert capsys.readouterr().err == "Warning: unrecognized environment variable ETCDCTL_LIMIT=3\n"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.commands.tools.output import as_text
-from kvorum.common.gotext import quote, size_text
+from kvorum.commands.tools.output import decode_lossless
+from kvorum.common.gotext import format_byte_size, quote
 
 
 @pytest.mark.parametrize(
@@ -18,12 +18,12 @@ from kvorum.common.gotext import quote, size_text
         ("äöü 漢字 \u00ad\U000e0001".encode(), r'"äöü 漢字 \u00ad\U000e0001"'),
     ],
 )
-def test_quoted_as_go_does(data: bytes, quoted: str) -> None:
-    assert quote(as_text(data)) == quoted
+def test_quoting_matches_go(data: bytes, quoted: str) -> None:
+    assert quote(decode_lossless(data)) == quoted
 
 
 @pytest.mark.parametrize(
-    ("size", "text"),
+    ("size", "expected"),
     [
         (0, "0 B"),
         (9, "9 B"),
@@ -37,5 +37,5 @@ def test_quoted_as_go_does(data: bytes, quoted: str) -> None:
         (3 * 10**18, "3.0 EB"),
     ],
 )
-def test_sizes_for_people(size: int, text: str) -> None:
-    assert size_text(size) == text
+def test_sizes_are_human_readable(size: int, expected: str) -> None:
+    assert format_byte_size(size) == expected

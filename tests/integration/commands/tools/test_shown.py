@@ -8,13 +8,13 @@ from hypothesis import strategies as st
 
 from kvorum.commands.tools.ctl import backups, doctor, history, top, tree
 from kvorum.common.pb import insightpb, mvccpb
-from kvorum.common.stdio import shown, shown_lines
+from kvorum.common.stdio import escape_for_terminal, escape_lines_for_terminal
 
-HOSTILE = "a\r\x1b[2K\x9b1A\u202eb\u2066\nfake line\x07\x7f"
+MALICIOUS_TEXT = "a\r\x1b[2K\x9b1A\u202eb\u2066\nfake line\x07\x7f"
 
 
 @pytest.mark.parametrize(
-    ("text", "seen"),
+    ("text", "expected"),
     [
         ("/app/grün/日本", "/app/grün/日本"),
         ("5\xa0ms", "5\xa0ms"),
@@ -25,57 +25,61 @@ HOSTILE = "a\r\x1b[2K\x9b1A\u202eb\u2066\nfake line\x07\x7f"
         ("\U000e0001", r"\U000e0001"),
     ],
 )
-def test_what_has_no_shape_is_escaped(text: str | bytes, seen: str) -> None:
-    assert shown(text) == seen
+def test_unprintable_characters_are_escaped(text: str | bytes, expected: str) -> None:
+    assert escape_for_terminal(text) == expected
 
 
 @pytest.mark.slow
 @given(st.one_of(st.text(), st.binary()))
-def test_any_text_is_one_harmless_line(text: str | bytes) -> None:
-    assert shown(text).replace("\xa0", " ").isprintable()
+def test_any_text_becomes_one_printable_line(text: str | bytes) -> None:
+    assert escape_for_terminal(text).replace("\xa0", " ").isprintable()
 
 
-def test_lines_and_columns_stay() -> None:
-    assert shown_lines("a\tb\n\x1b[1Ac\n") == "a\tb\n\\u001b[1Ac\n"
+def test_multiline_escaping_keeps_newlines_and_tabs() -> None:
+    assert escape_lines_for_terminal("a\tb\n\x1b[1Ac\n") == "a\tb\n\\u001b[1Ac\n"
 
 
-def _lines() -> dict[str, list[str]]:
-    key = HOSTILE.encode()
-    pair = mvccpb.KeyValue(key=key, value=key)
+def _render_lines_by_command() -> dict[str, list[str]]:
+    key = MALICIOUS_TEXT.encode()
+    kv = mvccpb.KeyValue(key=key, value=key)
     event = history.KeyEvent(2, key, is_deleted=False)
-    writer = insightpb.Writer(revision=2, user=HOSTILE)
+    writer = insightpb.Writer(revision=2, user=MALICIOUS_TEXT)
     return {
-        "undo": [str(history.Difference(key, pair, None))],
-        "undo a delete": [str(history.Difference(key, None, pair))],
-        "history": list(history.lines([event], {2: writer})),
-        "top": [top.folder_of(key)],
-        "tree": list(tree.lines([shown(key)])),
+        "undo": [str(history.KeyDiff(key, kv, None))],
+        "undo a delete": [str(history.KeyDiff(key, None, kv))],
+        "history": list(history.format_history([event], {2: writer})),
+        "top": [top.get_key_prefix(key)],
+        "tree": list(tree.format_key_tree([escape_for_terminal(key)])),
     }
 
 
-@pytest.mark.parametrize("command", _lines())
-def test_no_command_prints_them_raw(command: str) -> None:
-    [line] = _lines()[command]
+@pytest.mark.parametrize("command", _render_lines_by_command())
+def test_commands_escape_keys_values_and_users(command: str) -> None:
+    [line] = _render_lines_by_command()[command]
     assert line.isprintable()
     assert "fake line" in line
 
 
-def test_verdicts_and_backups_are_shown_line_by_line(
+def test_doctor_and_backup_reports_are_escaped(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    finding = insightpb.Finding(fault=HOSTILE, figures=HOSTILE, command=HOSTILE)
-    found = insightpb.DiagnoseResponse(facts=[insightpb.Fact()], findings=[finding])
-    report = insightpb.BackupReport(name=HOSTILE, archive=HOSTILE, errors=[HOSTILE])
-    answer = insightpb.BackupsResponse(reports=[report])
-    monkeypatch.setattr(doctor, "diagnosis", lambda call: found)
-    monkeypatch.setattr(backups, "_ask", lambda connection, request: answer)
+    finding = insightpb.Finding(
+        fault=MALICIOUS_TEXT, figures=MALICIOUS_TEXT, command=MALICIOUS_TEXT
+    )
+    diagnosis = insightpb.DiagnoseResponse(facts=[insightpb.Fact()], findings=[finding])
+    report = insightpb.BackupReport(
+        name=MALICIOUS_TEXT, archive=MALICIOUS_TEXT, errors=[MALICIOUS_TEXT]
+    )
+    response = insightpb.BackupsResponse(reports=[report])
+    monkeypatch.setattr(doctor, "collect_diagnosis", lambda call: diagnosis)
+    monkeypatch.setattr(backups, "_send_backups_request", lambda connection, request: response)
     monkeypatch.setattr(backups, "Connection", lambda call: None)
 
-    class Call(dict[str, str]):
-        words = ()
+    class FakeInvocation(dict[str, str]):
+        args = ()
 
-    for command in (doctor.doctor, backups.show_all):
-        command(Call({"write-out": "simple"}))  # type: ignore[arg-type]
+    for command in (doctor.run_doctor, backups.run_backup_list):
+        command(FakeInvocation({"write-out": "simple"}))  # type: ignore[arg-type]
         printed = capsys.readouterr().out
         assert "fake line" in printed
         assert all(line.replace("\xa0", " ").isprintable() for line in printed.split("\n"))

@@ -8,15 +8,20 @@ from pathlib import Path
 import pytest
 
 from kvorum.member.raft.codec import decode_conf_change
-from kvorum.member.wal.reading import latest_snapshot, read_log
-from tests.harness.binaries import Binaries
-from tests.harness.cluster import wait_storage_version
+from kvorum.member.wal.reading import find_latest_snapshot, read_log
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.cluster import wait_for_storage_version
 from tests.harness.member import MemberFactory
-from tests.integration.commands.tools.utl_kit import Etcdutl, Kvorumutl, copied, flags_in
+from tests.integration.commands.tools.utl_kit import (
+    EtcdutlRunner,
+    KvorumutlRunner,
+    copy_directory,
+    parse_help_flags,
+)
 
-FORMATS = ["simple", "fields", "json", "table", "protobuf", "nonsense"]
+OUTPUT_FORMATS = ["simple", "fields", "json", "table", "protobuf", "nonsense"]
 
-DIFFERENT = {
+KNOWN_DIFFERENCES = {
     "snapshot status damaged": "we say where; etcdutl's words are those of its library",
     "hashkv damaged": "etcdutl's library ends it with a stack and code 2",
     "snapshot restore damaged --data-dir new": "the hash in hex, and what to do",
@@ -27,7 +32,7 @@ DIFFERENT = {
 }
 """What may differ, by the line, and why."""
 
-LINES = [
+COMMAND_LINES = [
     "version",
     "bogus",
     "snapsht",
@@ -82,70 +87,76 @@ LINES = [
 
 
 @pytest.fixture(scope="module")
-def originals(
+def etcd_files_dir(
     tmp_path_factory: pytest.TempPathFactory,
     module_members: MemberFactory,
-    new_reference: Binaries,
+    etcd37: EtcdBinaries,
 ) -> Path:
     """A backup of a real etcd 3.7, and its data directory. The history: keys put, deleted and put
     again, leases, and a compaction at revision 6."""
-    folder = tmp_path_factory.mktemp("originals")
-    member = module_members(new_reference.etcd)
-    wait_storage_version(member.start())
+    directory = tmp_path_factory.mktemp("originals")
+    member = module_members(etcd37.etcd)
+    wait_for_storage_version(member.start())
 
-    def ctl(*args: str) -> None:
-        command = [str(new_reference.etcdctl), f"--endpoints={member.endpoint}", *args]
+    def run_etcdctl(*args: str) -> None:
+        command = [str(etcd37.etcdctl), f"--endpoints={member.endpoint}", *args]
         subprocess.run(command, check=True, capture_output=True, timeout=30)
 
     for key in ("a", "b", "c"):
-        ctl("put", key, "first")
-    ctl("del", "a")
-    ctl("put", "b", "second")
-    ctl("put", "a", 'v"<&>\x01')
-    ctl("del", "c")
-    ctl("compaction", "--physical", "6")
-    ctl("put", "d", "last")
-    ctl("snapshot", "save", str(folder / "backup"))
+        run_etcdctl("put", key, "first")
+    run_etcdctl("del", "a")
+    run_etcdctl("put", "b", "second")
+    run_etcdctl("put", "a", 'v"<&>\x01')
+    run_etcdctl("del", "c")
+    run_etcdctl("compaction", "--physical", "6")
+    run_etcdctl("put", "d", "last")
+    run_etcdctl("snapshot", "save", str(directory / "backup"))
     member.stop()
-    copied(member.data_dir, folder / "data")
-    damaged = bytearray((folder / "backup").read_bytes())
-    damaged[-5000] ^= 0xFF
-    (folder / "damaged").write_bytes(damaged)
-    return folder
+    copy_directory(member.data_dir, directory / "data")
+    corrupt = bytearray((directory / "backup").read_bytes())
+    corrupt[-5000] ^= 0xFF
+    (directory / "damaged").write_bytes(corrupt)
+    return directory
 
 
 @pytest.fixture
-def pair(
-    originals: Path,
-    new_reference: Binaries,
+def utl_runners(
+    etcd_files_dir: Path,
+    etcd37: EtcdBinaries,
     tmp_path: Path,
     capfd: pytest.CaptureFixture[str],
-) -> tuple[Etcdutl, Kvorumutl]:
+) -> tuple[EtcdutlRunner, KvorumutlRunner]:
     """Each on its own copies."""
-    theirs = copied(originals, tmp_path / "theirs")
-    ours = copied(originals, tmp_path / "ours")
-    return Etcdutl(new_reference.etcdutl, theirs), Kvorumutl(ours, capfd)
+    etcd_dir = copy_directory(etcd_files_dir, tmp_path / "theirs")
+    kvorum_dir = copy_directory(etcd_files_dir, tmp_path / "ours")
+    return EtcdutlRunner(etcd37.etcdutl, etcd_dir), KvorumutlRunner(kvorum_dir, capfd)
 
 
-@pytest.mark.parametrize("line", [line for line in LINES if line not in DIFFERENT])
-def test_the_same_is_printed(pair: tuple[Etcdutl, Kvorumutl], line: str) -> None:
-    etcdutl, kvorumutl = pair
+@pytest.mark.parametrize("line", [line for line in COMMAND_LINES if line not in KNOWN_DIFFERENCES])
+def test_output_matches_etcdutl(
+    utl_runners: tuple[EtcdutlRunner, KvorumutlRunner], line: str
+) -> None:
+    etcdutl, kvorumutl = utl_runners
     assert kvorumutl(*line.split(" ")) == etcdutl(*line.split(" "))
 
 
-@pytest.mark.parametrize("line", DIFFERENT)
-def test_what_differs_has_the_same_exit_code(pair: tuple[Etcdutl, Kvorumutl], line: str) -> None:
-    etcdutl, kvorumutl = pair
-    theirs, ours = etcdutl(*line.split(" ")), kvorumutl(*line.split(" "))
-    assert bool(ours.code) == bool(theirs.code)
-    assert ours.out.startswith(theirs.out) or line.startswith("completion")
+@pytest.mark.parametrize("line", KNOWN_DIFFERENCES)
+def test_known_differences_agree_on_success_or_failure(
+    utl_runners: tuple[EtcdutlRunner, KvorumutlRunner], line: str
+) -> None:
+    etcdutl, kvorumutl = utl_runners
+    expected, actual = etcdutl(*line.split(" ")), kvorumutl(*line.split(" "))
+    assert bool(actual.code) == bool(expected.code)
+    assert actual.out.startswith(expected.out) or line.startswith("completion")
 
 
-@pytest.mark.parametrize("form", FORMATS)
+@pytest.mark.parametrize("output_format", OUTPUT_FORMATS)
 @pytest.mark.parametrize("line", ["hashkv backup", "snapshot status backup"])
-def test_every_format(pair: tuple[Etcdutl, Kvorumutl], line: str, form: str) -> None:
-    etcdutl, kvorumutl = pair
-    args = [*line.split(" "), "-w", form]
+def test_output_formats_match_etcdutl(
+    utl_runners: tuple[EtcdutlRunner, KvorumutlRunner], line: str, output_format: str
+) -> None:
+    etcdutl, kvorumutl = utl_runners
+    args = [*line.split(" "), "-w", output_format]
     assert kvorumutl(*args) == etcdutl(*args)
 
 
@@ -153,59 +164,66 @@ def test_every_format(pair: tuple[Etcdutl, Kvorumutl], line: str, form: str) -> 
     "command",
     ["", "completion", "defrag", "hashkv", "migrate", "snapshot restore", "snapshot status"],
 )
-def test_every_flag_is_there(pair: tuple[Etcdutl, Kvorumutl], command: str) -> None:
-    etcdutl, kvorumutl = pair
+def test_all_etcdutl_flags_are_supported(
+    utl_runners: tuple[EtcdutlRunner, KvorumutlRunner], command: str
+) -> None:
+    etcdutl, kvorumutl = utl_runners
     args = [*command.split(), "--help"]
-    theirs, ours = flags_in(etcdutl(*args).out), flags_in(kvorumutl(*args).out)
+    expected, actual = parse_help_flags(etcdutl(*args).out), parse_help_flags(kvorumutl(*args).out)
     if command:  # we list the flags of all commands once
-        ours |= flags_in(kvorumutl("--help").out)
-    assert theirs
-    assert {name: ours.get(name) for name in theirs} == theirs
+        actual |= parse_help_flags(kvorumutl("--help").out)
+    assert expected
+    assert {name: actual.get(name) for name in expected} == expected
 
 
-MANY = "n1=http://10.0.0.1:2380,n2=http://10.0.0.2:2380,n3=http://10.0.0.3:2380"
+THREE_MEMBER_CLUSTER = "n1=http://10.0.0.1:2380,n2=http://10.0.0.2:2380,n3=http://10.0.0.3:2380"
 
 
-@pytest.mark.parametrize("own", [[], ["--to-etcd"]], ids=["to Kvorum", "to etcd"])
+@pytest.mark.parametrize("kvorum_args", [[], ["--to-etcd"]], ids=["to Kvorum", "to etcd"])
 @pytest.mark.parametrize(
     "args",
     [
         [],
-        ["--initial-cluster", MANY, "--name=n2", "--initial-cluster-token=x"],
+        ["--initial-cluster", THREE_MEMBER_CLUSTER, "--name=n2", "--initial-cluster-token=x"],
         ["--bump-revision=1000", "--mark-compacted"],
     ],
     ids=["alone", "three", "bumped"],
 )
-def test_restored_directories_are_the_same(
-    pair: tuple[Etcdutl, Kvorumutl], args: list[str], own: list[str]
+def test_restored_directory_matches_etcdutl(
+    utl_runners: tuple[EtcdutlRunner, KvorumutlRunner], args: list[str], kvorum_args: list[str]
 ) -> None:
-    etcdutl, kvorumutl = pair
+    etcdutl, kvorumutl = utl_runners
     if "--name=n2" in args:
         args = [*args, "--initial-advertise-peer-urls=http://10.0.0.2:2380"]
     restore = ["snapshot", "restore", "backup", "--data-dir=new", *args]
-    assert etcdutl(*restore).code == kvorumutl(*restore, *own).code == 0
-    theirs, ours = (utl.folder / "new" / "member" for utl in pair)
-    assert _logged(ours) == _logged(theirs)
-    assert sorted(path.name for path in (ours / "snap").glob("*.snap")) == sorted(
-        path.name for path in (theirs / "snap").glob("*.snap")
+    assert etcdutl(*restore).code == kvorumutl(*restore, *kvorum_args).code == 0
+    etcd_dir, kvorum_dir = (utl.directory / "new" / "member" for utl in utl_runners)
+    assert _read_wal_contents(kvorum_dir) == _read_wal_contents(etcd_dir)
+    assert sorted(path.name for path in (kvorum_dir / "snap").glob("*.snap")) == sorted(
+        path.name for path in (etcd_dir / "snap").glob("*.snap")
     )
     # Status covers all buckets, the members among them.
     status = ["snapshot", "status", "-w=json"]
-    hashed = [kvorumutl(*status, str(member / "snap" / name)) for member, name in _databases(pair)]
-    assert _without_size(hashed[0].out) == _without_size(hashed[1].out)
+    statuses = [
+        kvorumutl(*status, str(member_dir / "snap" / name))
+        for member_dir, name in _find_databases(utl_runners)
+    ]
+    assert _parse_status_without_size(statuses[0].out) == _parse_status_without_size(
+        statuses[1].out
+    )
     assert kvorumutl("hashkv", "new") == etcdutl("hashkv", "new/member/snap/db")
 
 
-def _databases(pair: tuple[Etcdutl, Kvorumutl]) -> list[tuple[Path, str]]:
-    found = []
-    for utl in pair:
-        member = utl.folder / "new" / "member"
-        name = "kvorum.mdb" if (member / "snap" / "kvorum.mdb").exists() else "db"
-        found.append((member, name))
-    return found
+def _find_databases(utl_runners: tuple[EtcdutlRunner, KvorumutlRunner]) -> list[tuple[Path, str]]:
+    databases = []
+    for utl in utl_runners:
+        member_dir = utl.directory / "new" / "member"
+        name = "kvorum.mdb" if (member_dir / "snap" / "kvorum.mdb").exists() else "db"
+        databases.append((member_dir, name))
+    return databases
 
 
-def _without_size(status: str) -> dict[str, object]:
+def _parse_status_without_size(status: str) -> dict[str, object]:
     import json
 
     fields = json.loads(status)
@@ -213,12 +231,12 @@ def _without_size(status: str) -> dict[str, object]:
     return fields
 
 
-def _logged(member: Path) -> tuple[object, ...]:
+def _read_wal_contents(member_dir: Path) -> tuple[object, ...]:
     """What is in the log, but for the vote in it, which nobody needs."""
-    read = read_log(member / "wal")
+    wal = read_log(member_dir / "wal")
     return (
-        read.metadata,
-        [(e.term, e.index, decode_conf_change(e.data)) for e in read.entries],
-        (read.hard_state.term, read.hard_state.commit),
-        latest_snapshot(member / "wal"),
+        wal.metadata,
+        [(e.term, e.index, decode_conf_change(e.data)) for e in wal.entries],
+        (wal.hard_state.term, wal.hard_state.commit),
+        find_latest_snapshot(member_dir / "wal"),
     )

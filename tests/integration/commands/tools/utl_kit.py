@@ -12,13 +12,13 @@ from typing import NamedTuple
 import pytest
 
 from kvorum.commands.tools import program
-from kvorum.commands.tools.utl.main import TOOL
+from kvorum.commands.tools.utl.main import ROOT_COMMAND
 from kvorum.common import log
 
-SECONDS = 60.0
+COMMAND_TIMEOUT_SECONDS = 60.0
 
 
-class Run(NamedTuple):
+class CommandResult(NamedTuple):
     """What a command printed, and its exit code. ``error`` is the line that says what is wrong."""
 
     code: int
@@ -26,65 +26,65 @@ class Run(NamedTuple):
     error: str
 
 
-def error_line(text: str) -> str:
+def find_error_line(text: str) -> str:
     """The first line with an error. Lines of the log are passed over."""
-    found = [line for line in text.splitlines() if line.startswith("Error: ")]
-    return found[0] if found else ""
+    errors = [line for line in text.splitlines() if line.startswith("Error: ")]
+    return errors[0] if errors else ""
 
 
-class Etcdutl:
-    def __init__(self, binary: Path, folder: Path) -> None:
+class EtcdutlRunner:
+    def __init__(self, binary: Path, directory: Path) -> None:
         self.binary = binary
-        self.folder = folder
+        self.directory = directory
 
-    def __call__(self, *args: str) -> Run:
-        done = subprocess.run(
+    def __call__(self, *args: str) -> CommandResult:
+        result = subprocess.run(
             [str(self.binary), *args],
-            cwd=self.folder,
+            cwd=self.directory,
             capture_output=True,
             text=True,
-            timeout=SECONDS,
+            timeout=COMMAND_TIMEOUT_SECONDS,
             check=False,
         )
-        return Run(done.returncode, done.stdout, error_line(done.stderr))
+        return CommandResult(result.returncode, result.stdout, find_error_line(result.stderr))
 
 
-class Kvorumutl:
+class KvorumutlRunner:
     """In this process: a start of Python for each of a hundred commands would take a minute."""
 
-    def __init__(self, folder: Path, capture: pytest.CaptureFixture[str]) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, capture: pytest.CaptureFixture[str]) -> None:
+        self.directory = directory
         self._capture = capture
 
-    def __call__(self, *args: str) -> Run:
-        before = Path.cwd()
-        os.chdir(self.folder)
+    def __call__(self, *args: str) -> CommandResult:
+        previous_cwd = Path.cwd()
+        os.chdir(self.directory)
         self._capture.readouterr()
         try:
-            code = program.main(TOOL, list(args))
+            code = program.main(ROOT_COMMAND, list(args))
         finally:
-            os.chdir(before)
-            log.configure()
+            os.chdir(previous_cwd)
+            log.configure_logging()
         out, error = (text.replace("kvorumutl", "etcdutl") for text in self._capture.readouterr())
-        return Run(code, out, error_line(error))
+        return CommandResult(code, out, find_error_line(error))
 
 
-def copied(source: Path, target: Path) -> Path:
+def copy_directory(source: Path, target: Path) -> Path:
     """The same files in a new folder; sparse ones, as segments of the log are, stay so."""
     subprocess.run(["cp", "-a", "--sparse=always", str(source), str(target)], check=True)
     return target
 
 
-def flags_in(help_text: str) -> dict[str, tuple[str, str]]:
+def parse_help_flags(help_text: str) -> dict[str, tuple[str, str]]:
     """Type and default by the name of the flag, from what ``--help`` prints."""
-    found = {}
+    flags = {}
     for line in help_text.splitlines():
         match = re.match(r"\s+(?:-\w, )?--([\w-]+)(?: (\w+))?  ", line)
         if match:
             default = re.search(r"\(default (.*?)\)", line)
-            found[match[1]] = (match[2] or "", default[1] if default else "")
-    return found
+            flags[match[1]] = (match[2] or "", default[1] if default else "")
+    return flags
 
 
-def remove(path: Path) -> None:
+def remove_directory(path: Path) -> None:
     shutil.rmtree(path, ignore_errors=True)

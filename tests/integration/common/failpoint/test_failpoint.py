@@ -13,18 +13,18 @@ import pytest
 
 from kvorum.common import failpoint
 
-POINT = "walBeforeSync"
+FAILPOINT_NAME = "walBeforeSync"
 
 
 @pytest.fixture(autouse=True)
-def all_off() -> Iterator[None]:
+def disabled_failpoints() -> Iterator[None]:
     failpoint.disable_all()
     yield
     failpoint.disable_all()
 
 
 @pytest.mark.parametrize(
-    ("text", "values"),
+    ("text", "expected"),
     [
         ("return", ["", "", ""]),
         ("return()", ["", "", ""]),
@@ -43,9 +43,9 @@ def all_off() -> Iterator[None]:
         ('3*1*return("x")', ["x", None, None]),
     ],
 )
-def test_terms(text: str, values: list[str | None]) -> None:
-    failpoint.enable(POINT, text)
-    assert [failpoint.hit(POINT) for _ in values] == values
+def test_terms_produce_expected_values(text: str, expected: list[str | None]) -> None:
+    failpoint.enable(FAILPOINT_NAME, text)
+    assert [failpoint.hit(FAILPOINT_NAME) for _ in expected] == expected
 
 
 @pytest.mark.parametrize(
@@ -65,86 +65,98 @@ def test_terms(text: str, values: list[str | None]) -> None:
         "break",
     ],
 )
-def test_terms_that_do_not_parse(text: str) -> None:
+def test_invalid_terms_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"failpoint|duration"):
-        failpoint.enable(POINT, text)
+        failpoint.enable(FAILPOINT_NAME, text)
     assert not failpoint.active
 
 
-def test_off_costs_one_attribute() -> None:
+def test_active_flag_is_set_while_any_failpoint_is_enabled() -> None:
     assert failpoint.active is False
-    failpoint.enable(POINT, "off")
+    failpoint.enable(FAILPOINT_NAME, "off")
     assert failpoint.active is True
     failpoint.enable("walAfterSync", "off")
-    failpoint.disable(POINT)
+    failpoint.disable(FAILPOINT_NAME)
     assert failpoint.active is True
     failpoint.disable("walAfterSync")
     assert failpoint.active is False
 
 
-def test_counts_what_ran() -> None:
-    failpoint.enable(POINT, '2*return("x")')
+def test_status_counts_executed_terms() -> None:
+    failpoint.enable(FAILPOINT_NAME, '2*return("x")')
     for _ in range(5):
-        failpoint.hit(POINT)
-    assert failpoint.status(POINT) == ('2*return("x")', 2)
-    assert failpoint.status("walAfterSync") == ("", 0)
+        failpoint.hit(FAILPOINT_NAME)
+    assert failpoint.get_failpoint_status(FAILPOINT_NAME) == ('2*return("x")', 2)
+    assert failpoint.get_failpoint_status("walAfterSync") == ("", 0)
 
 
 @pytest.mark.parametrize("text", ['sleep("20ms")', "sleep(20)"])
-def test_sleep_waits_here_or_tells_how_long(text: str) -> None:
-    failpoint.enable(POINT, text)
-    assert failpoint.evaluate(POINT) == failpoint.Effect(0.02, None)
-    begin = time.monotonic()
-    assert failpoint.hit(POINT) is None
-    assert time.monotonic() - begin >= 0.02
+def test_sleep_term_returns_delay_or_blocks(text: str) -> None:
+    failpoint.enable(FAILPOINT_NAME, text)
+    assert failpoint.evaluate(FAILPOINT_NAME) == failpoint.FailpointEffect(0.02, None)
+    started_at = time.monotonic()
+    assert failpoint.hit(FAILPOINT_NAME) is None
+    assert time.monotonic() - started_at >= 0.02
 
 
-def test_unknown_names() -> None:
-    for action in (failpoint.disable, failpoint.status, lambda name: failpoint.enable(name, "off")):
+def test_unknown_names_are_rejected() -> None:
+    for action in (
+        failpoint.disable,
+        failpoint.get_failpoint_status,
+        lambda name: failpoint.enable(name, "off"),
+    ):
         with pytest.raises(LookupError, match="does not exist"):
             action("noSuchPoint")
-    failpoint.enable(POINT, "off")
+    failpoint.enable(FAILPOINT_NAME, "off")
     with pytest.raises(AssertionError, match="noSuchPoint"):
         failpoint.hit("noSuchPoint")
 
 
-def test_from_the_environment() -> None:
-    environment = {"GOFAIL_FAILPOINTS": f'{POINT}=return("a;b");walAfterSync=off;nope=panic;'}
+def test_environment_variable_enables_failpoints() -> None:
+    environment = {
+        "GOFAIL_FAILPOINTS": f'{FAILPOINT_NAME}=return("a;b");walAfterSync=off;nope=panic;'
+    }
     with pytest.raises(ValueError, match="bad failpoint"):
-        failpoint.start(environment)  # a text cannot hold a semicolon, in gofail neither
-    environment = {"GOFAIL_FAILPOINTS": f'{POINT}=return("a");walAfterSync=off;nope=panic;'}
-    assert failpoint.start(environment) == ["nope"]
-    assert failpoint.hit(POINT) == "a"
-    assert failpoint.status("walAfterSync")[0] == "off"
+        failpoint.init_from_gofail_env(
+            environment
+        )  # a text cannot hold a semicolon, in gofail neither
+    environment = {
+        "GOFAIL_FAILPOINTS": f'{FAILPOINT_NAME}=return("a");walAfterSync=off;nope=panic;'
+    }
+    assert failpoint.init_from_gofail_env(environment) == ["nope"]
+    assert failpoint.hit(FAILPOINT_NAME) == "a"
+    assert failpoint.get_failpoint_status("walAfterSync")[0] == "off"
 
 
 @pytest.mark.parametrize("text", ["a", "a=b=c", "=off=x"])
-def test_bad_environment(text: str) -> None:
+def test_malformed_environment_variable_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="bad failpoint"):
-        failpoint.start({"GOFAIL_FAILPOINTS": text})
+        failpoint.init_from_gofail_env({"GOFAIL_FAILPOINTS": text})
 
 
-@pytest.mark.parametrize(("term", "said"), [("panic", "{}"), ('panic("why")', "why")])
-def test_panic_ends_the_process_as_in_go(term: str, said: str) -> None:
+@pytest.mark.parametrize(("term", "message"), [("panic", "{}"), ('panic("why")', "why")])
+def test_panic_exits_like_a_go_panic(term: str, message: str) -> None:
     code = (
         "import os; from kvorum.common import failpoint; failpoint.start(os.environ)\n"
-        f"try: failpoint.hit({POINT!r})\n"
+        f"try: failpoint.hit({FAILPOINT_NAME!r})\n"
         "finally: print('not reached')\n"
     )
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", code],
-        env={"GOFAIL_FAILPOINTS": f"{POINT}={term}", "PATH": os.environ["PATH"]},
+        env={"GOFAIL_FAILPOINTS": f"{FAILPOINT_NAME}={term}", "PATH": os.environ["PATH"]},
         capture_output=True,
         text=True,
         check=False,
         timeout=30,
     )
-    assert done.returncode == 2
-    assert done.stdout == ""
-    assert done.stderr.startswith(f"panic: failpoint panic: {said}\n\nfailpoint {POINT} reached:")
+    assert result.returncode == 2
+    assert result.stdout == ""
+    assert result.stderr.startswith(
+        f"panic: failpoint panic: {message}\n\nfailpoint {FAILPOINT_NAME} reached:"
+    )
 
 
-def test_has_etcd_s_points() -> None:
+def test_failpoint_names_match_etcd() -> None:
     """The spelling is etcd's, mistakes included: test harnesses ask for these names."""
     assert len(failpoint.NAMES) == 45
     assert json.loads(json.dumps(sorted(failpoint.NAMES))) == sorted(failpoint.NAMES)

@@ -13,12 +13,12 @@ import pytest
 
 from kvorum.common import failpoint, failpoint_http
 
-POINT = "walBeforeSync"
+FAILPOINT_NAME = "walBeforeSync"
 
 
 @pytest.fixture(scope="module")
 def port() -> Iterator[int]:
-    server = failpoint_http.serve("127.0.0.1:0")
+    server = failpoint_http.start_failpoint_server("127.0.0.1:0")
     yield server.server_address[1]
     server.shutdown()
     server.server_close()
@@ -33,7 +33,7 @@ def client(port: int) -> Iterator[http.client.HTTPConnection]:
     failpoint.disable_all()
 
 
-def ask(
+def send_request(
     client: http.client.HTTPConnection, method: str, path: str, body: str = ""
 ) -> tuple[int, str]:
     client.request(method, path, body.encode())
@@ -41,24 +41,24 @@ def ask(
     return response.status, response.read().decode()
 
 
-def test_switches_on_counts_and_off(client: http.client.HTTPConnection) -> None:
-    assert ask(client, "PUT", f"/{POINT}", 'return("x")') == (204, "")
-    assert failpoint.hit(POINT) == "x"
-    assert ask(client, "GET", f"/{POINT}") == (200, 'return("x")\n')
-    assert ask(client, "GET", f"/{POINT}/count") == (200, "1")
-    assert ask(client, "DELETE", f"/{POINT}") == (204, "")
-    assert failpoint.hit(POINT) is None
+def test_failpoint_can_be_enabled_counted_and_disabled(client: http.client.HTTPConnection) -> None:
+    assert send_request(client, "PUT", f"/{FAILPOINT_NAME}", 'return("x")') == (204, "")
+    assert failpoint.hit(FAILPOINT_NAME) == "x"
+    assert send_request(client, "GET", f"/{FAILPOINT_NAME}") == (200, 'return("x")\n')
+    assert send_request(client, "GET", f"/{FAILPOINT_NAME}/count") == (200, "1")
+    assert send_request(client, "DELETE", f"/{FAILPOINT_NAME}") == (204, "")
+    assert failpoint.hit(FAILPOINT_NAME) is None
     assert not failpoint.active
 
 
-def test_lists_all(client: http.client.HTTPConnection) -> None:
-    ask(client, "PUT", f"/{POINT}", "off")
-    status, text = ask(client, "GET", "/")
+def test_root_path_lists_all_failpoints(client: http.client.HTTPConnection) -> None:
+    send_request(client, "PUT", f"/{FAILPOINT_NAME}", "off")
+    status, text = send_request(client, "GET", "/")
     lines = text.splitlines()
     assert status == 200
     assert len(lines) == len(failpoint.NAMES)
     assert lines == sorted(lines)
-    assert f"{POINT}=off" in lines
+    assert f"{FAILPOINT_NAME}=off" in lines
     assert "walAfterSync=" in lines
 
 
@@ -66,28 +66,40 @@ def test_lists_all(client: http.client.HTTPConnection) -> None:
     ("method", "path", "body", "status", "text"),
     [
         ("PUT", "/nope", "off", 400, "fail to set failpoint: failpoint: failpoint does not exist"),
-        ("PUT", f"/{POINT}", "nonsense", 400, "fail to set failpoint: failpoint: cannot parse"),
+        (
+            "PUT",
+            f"/{FAILPOINT_NAME}",
+            "nonsense",
+            400,
+            "fail to set failpoint: failpoint: cannot parse",
+        ),
         ("PUT", "/failpoints", "nonsense", 400, "fail to parse failpoint: bad failpoint"),
-        ("PUT", f"/{POINT}", "x" * 65537, 400, "failed ReadAll in PUT"),
+        ("PUT", f"/{FAILPOINT_NAME}", "x" * 65537, 400, "failed ReadAll in PUT"),
         ("GET", "/nope", "", 404, "failed to GET: failpoint: failpoint does not exist"),
         ("GET", "/nope/count", "", 404, "failed to GET: failpoint: failpoint does not exist"),
-        ("GET", f"/{POINT}", "", 404, "failed to GET: failpoint: failpoint is disabled"),
-        ("GET", f"/{POINT}/count", "", 500, "failed to GET: failpoint: failpoint is disabled"),
+        ("GET", f"/{FAILPOINT_NAME}", "", 404, "failed to GET: failpoint: failpoint is disabled"),
+        (
+            "GET",
+            f"/{FAILPOINT_NAME}/count",
+            "",
+            500,
+            "failed to GET: failpoint: failpoint is disabled",
+        ),
         ("DELETE", "/nope", "", 400, "failed to delete failpoint"),
-        ("DELETE", f"/{POINT}", "", 400, "failed to delete failpoint"),
-        ("POST", f"/{POINT}", "off", 405, "Method not allowed"),
+        ("DELETE", f"/{FAILPOINT_NAME}", "", 400, "failed to delete failpoint"),
+        ("POST", f"/{FAILPOINT_NAME}", "off", 405, "Method not allowed"),
     ],
 )
-def test_refuses(
+def test_invalid_requests_are_rejected(
     client: http.client.HTTPConnection, method: str, path: str, body: str, status: int, text: str
 ) -> None:
-    answer = ask(client, method, path, body)
-    assert answer[0] == status
-    assert answer[1].startswith(text)
+    response = send_request(client, method, path, body)
+    assert response[0] == status
+    assert response[1].startswith(text)
     assert not failpoint.active
 
 
-VICTIM = """
+FAILPOINT_LOOP_SCRIPT = """
 import sys
 from kvorum.common import failpoint, failpoint_http
 server = failpoint_http.serve("127.0.0.1:0")
@@ -98,24 +110,24 @@ while True:
 """
 
 
-def test_whoever_switches_a_panic_on_gets_the_answer_first() -> None:
-    victim = subprocess.Popen(
-        [sys.executable, "-c", VICTIM],
+def test_response_is_sent_before_enabled_panic_fires() -> None:
+    process = subprocess.Popen(
+        [sys.executable, "-c", FAILPOINT_LOOP_SCRIPT],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         env={"PATH": os.environ["PATH"]},
         text=True,
     )
-    assert victim.stdout is not None
-    port = int(victim.stdout.readline())
+    assert process.stdout is not None
+    port = int(process.stdout.readline())
     request = urllib.request.Request(
-        f"http://127.0.0.1:{port}/{POINT}", data=b"panic", method="PUT"
+        f"http://127.0.0.1:{port}/{FAILPOINT_NAME}", data=b"panic", method="PUT"
     )
     try:
         with urllib.request.urlopen(request, timeout=20) as response:
             assert response.status == 204
-        _, said = victim.communicate(timeout=20)
+        _, stderr = process.communicate(timeout=20)
     finally:
-        victim.kill()
-    assert victim.returncode == 2
-    assert said.startswith("panic: failpoint panic: {}")
+        process.kill()
+    assert process.returncode == 2
+    assert stderr.startswith("panic: failpoint panic: {}")

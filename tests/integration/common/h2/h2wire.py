@@ -12,18 +12,20 @@ from dataclasses import dataclass, field
 import hpack
 
 from kvorum.common.h2.core import frames
-from kvorum.common.h2.core.deadlines import Deadlines
+from kvorum.common.h2.core.deadlines import DeadlineQueue
 from kvorum.common.h2.core.limits import Limits
-from kvorum.common.h2.server.budget import Account, MemoryBudget
-from kvorum.common.h2.server.call import Call
+from kvorum.common.h2.server.budget import MemoryAccount, MemoryBudget
+from kvorum.common.h2.server.call import ServerCall
 from kvorum.common.h2.server.connection import ServerConnection
 from kvorum.common.h2.server.http import HttpRequest, ResponseWriter
-from kvorum.common.h2.server.method import Method
-from kvorum.common.h2.server.service import Service
+from kvorum.common.h2.server.method import GrpcMethod
+from kvorum.common.h2.server.service import SharedServerContext
 
-GREETING = 3  # frames that every server connection begins with: SETTINGS, WINDOW_UPDATE, the ACK
+HANDSHAKE_FRAME_COUNT = (
+    3  # frames that every server connection begins with: SETTINGS, WINDOW_UPDATE, the ACK
+)
 
-HEAD = [
+GRPC_REQUEST_HEADERS = [
     (":method", "POST"),
     (":scheme", "http"),
     (":path", "/t.S/Now"),
@@ -33,12 +35,12 @@ HEAD = [
 ]
 
 
-def grpc(message: bytes, flag: int = 0) -> bytes:
+def encode_grpc_message(message: bytes, flag: int = 0) -> bytes:
     return bytes((flag,)) + len(message).to_bytes(4, "big") + message
 
 
 @dataclass
-class Frame:
+class ParsedFrame:
     kind: int
     flags: int
     sid: int
@@ -46,166 +48,175 @@ class Frame:
     fields: list[tuple[str, str]] = field(default_factory=list)
 
     def __str__(self) -> str:
-        words = [frames.FRAME_NAMES[self.kind], str(self.sid)]
+        parts = [frames.FRAME_NAMES[self.kind], str(self.sid)]
         if self.kind in (frames.DATA, frames.HEADERS) and self.flags & frames.END_STREAM:
-            words.append("END")
+            parts.append("END")
         if self.kind in (frames.SETTINGS, frames.PING) and self.flags & frames.ACK:
-            words.append("ACK")
-        words += _DETAILS.get(self.kind, _no_details)(self)
-        return " ".join(words)
+            parts.append("ACK")
+        parts += _PAYLOAD_FORMATTERS.get(self.kind, _format_hex_payload)(self)
+        return " ".join(parts)
 
 
-def _no_details(one: Frame) -> list[str]:
-    return [one.payload.hex()] if one.payload else []
+def _format_hex_payload(frame: ParsedFrame) -> list[str]:
+    return [frame.payload.hex()] if frame.payload else []
 
 
-def _data(one: Frame) -> list[str]:
-    text = one.payload
-    return [repr(text)[1:] if len(text) < 40 else f"{len(text)} bytes"]
+def _format_data_frame(frame: ParsedFrame) -> list[str]:
+    payload = frame.payload
+    return [repr(payload)[1:] if len(payload) < 40 else f"{len(payload)} bytes"]
 
 
-def _headers(one: Frame) -> list[str]:
-    return [f"{name}={value}" for name, value in one.fields]
+def _format_headers_frame(frame: ParsedFrame) -> list[str]:
+    return [f"{name}={value}" for name, value in frame.fields]
 
 
-def _settings(one: Frame) -> list[str]:
-    pairs = frames.parse_settings(one.payload)
+def _format_settings_frame(frame: ParsedFrame) -> list[str]:
+    pairs = frames.parse_settings(frame.payload)
     return [f"{frames.SettingsParameter(key).name}={value}" for key, value in pairs]
 
 
-def _rst(one: Frame) -> list[str]:
-    return [frames.ErrorCode(int.from_bytes(one.payload, "big")).name]
+def _format_rst_stream_frame(frame: ParsedFrame) -> list[str]:
+    return [frames.ErrorCode(int.from_bytes(frame.payload, "big")).name]
 
 
-def _goaway(one: Frame) -> list[str]:
-    last, code = one.payload[:4], one.payload[4:8]
+def _format_goaway_frame(frame: ParsedFrame) -> list[str]:
+    last, code = frame.payload[:4], frame.payload[4:8]
     name = frames.ErrorCode(int.from_bytes(code, "big")).name
-    return [f"last={int.from_bytes(last, 'big')}", name, *one.payload[8:].decode().split()]
+    return [f"last={int.from_bytes(last, 'big')}", name, *frame.payload[8:].decode().split()]
 
 
-def _update(one: Frame) -> list[str]:
-    return [f"+{int.from_bytes(one.payload, 'big')}"]
+def _format_window_update_frame(frame: ParsedFrame) -> list[str]:
+    return [f"+{int.from_bytes(frame.payload, 'big')}"]
 
 
-_DETAILS: dict[int, Callable[[Frame], list[str]]] = {
-    frames.DATA: _data,
-    frames.HEADERS: _headers,
-    frames.SETTINGS: _settings,
-    frames.RST_STREAM: _rst,
-    frames.GOAWAY: _goaway,
-    frames.WINDOW_UPDATE: _update,
+_PAYLOAD_FORMATTERS: dict[int, Callable[[ParsedFrame], list[str]]] = {
+    frames.DATA: _format_data_frame,
+    frames.HEADERS: _format_headers_frame,
+    frames.SETTINGS: _format_settings_frame,
+    frames.RST_STREAM: _format_rst_stream_frame,
+    frames.GOAWAY: _format_goaway_frame,
+    frames.WINDOW_UPDATE: _format_window_update_frame,
 }
 
 
-class Reader:
+class FrameParser:
     """Cuts a byte stream into frames, and decodes heads."""
 
     def __init__(self) -> None:
         self._decoder = hpack.Decoder()
-        self._rest = b""
+        self._buffer = b""
 
-    def read(self, data: bytes) -> list[Frame]:
-        data = self._rest + data
-        found = []
+    def parse_frames(self, data: bytes) -> list[ParsedFrame]:
+        data = self._buffer + data
+        parsed = []
         while len(data) >= 9:
-            word, flags, sid = frames.FRAME_HEAD.unpack_from(data)
-            size = word >> 8
+            length_and_type, flags, sid = frames.FRAME_HEADER.unpack_from(data)
+            size = length_and_type >> 8
             if len(data) < 9 + size:
                 break
-            found.append(Frame(word & 0xFF, flags, sid, data[9 : 9 + size]))
+            parsed.append(ParsedFrame(length_and_type & 0xFF, flags, sid, data[9 : 9 + size]))
             data = data[9 + size :]
-        self._rest = data
-        return self._with_fields(found)
+        self._buffer = data
+        return self._decode_header_blocks(parsed)
 
-    def _with_fields(self, found: list[Frame]) -> list[Frame]:
+    def _decode_header_blocks(self, parsed: list[ParsedFrame]) -> list[ParsedFrame]:
         """Heads get their fields, and lose the frames that merely continue them."""
-        merged: list[Frame] = []
-        for one in found:
-            if one.kind == frames.CONTINUATION:
-                merged[-1].payload += one.payload
+        merged: list[ParsedFrame] = []
+        for frame in parsed:
+            if frame.kind == frames.CONTINUATION:
+                merged[-1].payload += frame.payload
             else:
-                merged.append(one)
-        for one in merged:
-            if one.kind == frames.HEADERS:
-                decoded = self._decoder.decode(one.payload)
-                one.fields = [(str(name), str(value)) for name, value in decoded]
+                merged.append(frame)
+        for frame in merged:
+            if frame.kind == frames.HEADERS:
+                decoded = self._decoder.decode(frame.payload)
+                frame.fields = [(str(name), str(value)) for name, value in decoded]
         return merged
 
 
-class Wire:
+class Http2Driver:
     """A server connection and the peer that torments it. ``now`` is its clock."""
 
     def __init__(
         self,
-        methods: dict[str, Method] | None = None,
+        methods: dict[str, GrpcMethod] | None = None,
         limits: Limits | None = None,
         *,
         http: Callable[[ResponseWriter, HttpRequest], None] | None = None,
-        greet: bool = True,
+        handshake: bool = True,
         budget: MemoryBudget | None = None,
     ) -> None:
         self.now = 100.0
-        self.calls: list[Call] = []
-        self.seen: list[str] = []
-        self.woken = 0
-        self.reports: list[BaseException] = []
-        self.armed: list[float] = []
-        self.deadlines = Deadlines(self.armed.append)
-        service = Service(
-            methods if methods is not None else self.usual_methods(),
+        self.calls: list[ServerCall] = []
+        self.events: list[str] = []
+        self.wake_count = 0
+        self.reported_errors: list[BaseException] = []
+        self.timer_deadlines: list[float] = []
+        self.deadlines = DeadlineQueue(self.timer_deadlines.append)
+        service = SharedServerContext(
+            methods if methods is not None else self.create_default_methods(),
             self.deadlines,
             http=http,
-            report=lambda _, error: self.reports.append(error),
+            report=lambda _, error: self.reported_errors.append(error),
         )
         self.limits = limits or Limits()
-        account = Account(budget or MemoryBudget())
-        self.conn = ServerConnection(service, self.limits, self._wake, self.now, account=account)
+        account = MemoryAccount(budget or MemoryBudget())
+        self.conn = ServerConnection(service, self.limits, self._on_wake, self.now, account=account)
         self.encoder = hpack.Encoder()
-        self.reader = Reader()
-        if greet:
+        self.parser = FrameParser()
+        if handshake:
             widened = self.conn.limits.connection_window > frames.DEFAULT_WINDOW
-            assert len(self.send(frames.PREFACE + frames.settings({}))) == GREETING - (not widened)
+            assert len(
+                self.send(frames.PREFACE + frames.encode_settings({}))
+            ) == HANDSHAKE_FRAME_COUNT - (not widened)
 
-    def _wake(self) -> None:
-        self.woken += 1
+    def _on_wake(self) -> None:
+        self.wake_count += 1
 
-    def usual_methods(self) -> dict[str, Method]:
-        """Now echoes, Hold keeps its calls in ``calls``, Stream tells what happens in ``seen``."""
+    def create_default_methods(self) -> dict[str, GrpcMethod]:
+        """Now echoes, Hold keeps its calls in ``calls``, Stream tells what happens in ``events``."""
         return {
-            "/t.S/Now": Method(lambda call, message: call.reply(message)),
-            "/t.S/Hold": Method(lambda call, message: self.calls.append(call)),
-            "/t.S/Stream": Method(self._stream, streaming=True),
+            "/t.S/Now": GrpcMethod(lambda call, message: call.reply(message)),
+            "/t.S/Hold": GrpcMethod(lambda call, message: self.calls.append(call)),
+            "/t.S/Stream": GrpcMethod(self._record_stream_events, streaming=True),
         }
 
-    def _stream(self, call: Call) -> None:
-        seen = self.seen.append
+    def _record_stream_events(self, call: ServerCall) -> None:
+        record = self.events.append
         self.calls.append(call)
-        call.on_message = lambda message: seen(
+        call.on_message = lambda message: record(
             f"message {message!r}" if len(message) < 40 else f"message of {len(message)}"
         )
-        call.on_end = lambda: seen("end")
-        call.on_cancel = lambda: seen("cancel")
-        call.on_writable = lambda: seen("writable")
+        call.on_end = lambda: record("end")
+        call.on_cancel = lambda: record("cancel")
+        call.on_writable = lambda: record("writable")
 
     # What goes there.
 
-    def block(
-        self, path: str = "/t.S/Now", *more: tuple[str, str], head: Iterable[tuple[str, str]] = HEAD
+    def encode_header_block(
+        self,
+        path: str = "/t.S/Now",
+        *extra_headers: tuple[str, str],
+        base_headers: Iterable[tuple[str, str]] = GRPC_REQUEST_HEADERS,
     ) -> bytes:
-        fields = [(name, path if name == ":path" else value) for name, value in head]
-        return self.encoder.encode([*fields, *more])
+        fields = [(name, path if name == ":path" else value) for name, value in base_headers]
+        return self.encoder.encode([*fields, *extra_headers])
 
-    def head(
-        self, sid: int, path: str = "/t.S/Now", *more: tuple[str, str], end: bool = False
+    def build_headers(
+        self, sid: int, path: str = "/t.S/Now", *extra_headers: tuple[str, str], end: bool = False
     ) -> bytes:
         flags = frames.END_HEADERS | (frames.END_STREAM if end else 0)
-        return frames.frame(frames.HEADERS, flags, sid, self.block(path, *more))
+        return frames.encode_frame(
+            frames.HEADERS, flags, sid, self.encode_header_block(path, *extra_headers)
+        )
 
-    def data(self, sid: int, data: bytes, *, end: bool = False) -> bytes:
-        return frames.frame(frames.DATA, frames.END_STREAM if end else 0, sid, data)
+    def build_data(self, sid: int, data: bytes, *, end: bool = False) -> bytes:
+        return frames.encode_frame(frames.DATA, frames.END_STREAM if end else 0, sid, data)
 
-    def request(self, sid: int, message: bytes = b"hello", path: str = "/t.S/Now") -> bytes:
-        return self.head(sid, path) + self.data(sid, grpc(message), end=True)
+    def build_request(self, sid: int, message: bytes = b"hello", path: str = "/t.S/Now") -> bytes:
+        return self.build_headers(sid, path) + self.build_data(
+            sid, encode_grpc_message(message), end=True
+        )
 
     # What comes back.
 
@@ -215,37 +226,39 @@ class Wire:
         return self.flush()
 
     def flush(self) -> list[str]:
-        return [str(one) for one in self.frames()]
+        return [str(frame) for frame in self.read_frames()]
 
-    def frames(self) -> list[Frame]:
-        return self.reader.read(self.conn.take())
+    def read_frames(self) -> list[ParsedFrame]:
+        return self.parser.parse_frames(self.conn.take_output())
 
-    def raw(self, kind: int, flags: int = 0, sid: int = 0, payload: bytes = b"") -> list[str]:
-        return self.send(frames.frame(kind, flags, sid, payload))
+    def send_frame(
+        self, kind: int, flags: int = 0, sid: int = 0, payload: bytes = b""
+    ) -> list[str]:
+        return self.send(frames.encode_frame(kind, flags, sid, payload))
 
-    def tick(self, seconds: float) -> list[str]:
+    def advance_clock(self, seconds: float) -> list[str]:
         """Let time pass."""
         self.now += seconds
-        for call in self.deadlines.expire(self.now):
+        for call in self.deadlines.pop_expired(self.now):
             call.expire()
         if self.conn.next_check <= self.now:
-            self.conn.tick(self.now)
+            self.conn.check_timeouts(self.now)
         return self.flush()
 
 
-OK_HEAD = "HEADERS {} :status=200 content-type=application/grpc"
-OK_TAIL = "HEADERS {} END grpc-status=0"
+OK_HEADERS = "HEADERS {} :status=200 content-type=application/grpc"
+OK_TRAILERS = "HEADERS {} END grpc-status=0"
 
 
-def answer(sid: int, message: bytes) -> list[str]:
+def expected_response(sid: int, message: bytes) -> list[str]:
     """The lines of a unary call that went well."""
-    body = grpc(message)
+    body = encode_grpc_message(message)
     text = repr(body)[1:] if len(body) < 40 else f"{len(body)} bytes"
-    return [OK_HEAD.format(sid), f"DATA {sid} {text}", OK_TAIL.format(sid)]
+    return [OK_HEADERS.format(sid), f"DATA {sid} {text}", OK_TRAILERS.format(sid)]
 
 
-def failure(sid: int, code: int, message: str, *extra: str, http: int = 200) -> str:
+def expected_error(sid: int, code: int, message: str, *extra: str, http_status: int = 200) -> str:
     """The line of a trailers-only answer."""
-    words = [f"HEADERS {sid} END :status={http} content-type=application/grpc"]
-    words += [f"grpc-status={code}", f"grpc-message={message}", *extra]
-    return " ".join(words)
+    parts = [f"HEADERS {sid} END :status={http_status} content-type=application/grpc"]
+    parts += [f"grpc-status={code}", f"grpc-message={message}", *extra]
+    return " ".join(parts)

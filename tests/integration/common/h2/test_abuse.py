@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import pytest
 
 from kvorum.common.h2.core import frames
-from kvorum.common.h2.core.endpoint import WINDOWS_A_TOKEN
+from kvorum.common.h2.core.endpoint import WINDOW_CHANGES_PER_TOKEN
 from kvorum.common.h2.core.frames import (
     ACK,
     CONTINUATION,
@@ -31,215 +31,292 @@ from kvorum.common.h2.core.frames import (
     SETTINGS,
     WINDOW_UPDATE,
     SettingsParameter,
-    frame,
+    encode_frame,
 )
 from kvorum.common.h2.core.limits import Limits
-from kvorum.common.h2.core.rules import RULES, SIZES, Action, StreamState
-from tests.integration.common.h2.h2wire import Wire, answer, failure, grpc
+from kvorum.common.h2.core.rules import FIXED_PAYLOAD_SIZES, FRAME_RULES, FrameAction, StreamState
+from tests.integration.common.h2.h2wire import (
+    Http2Driver,
+    encode_grpc_message,
+    expected_error,
+    expected_response,
+)
 
 LIMITS = Limits()
-PROBE = 99  # the stream that must still be served
+PROBE_STREAM_ID = 99  # the stream that must still be served
 
 
 @dataclass
-class Case:
+class ViolationCase:
     name: str
-    send: Callable[[Wire], bytes]
+    build_input: Callable[[Http2Driver], bytes]
     code: str
     sid: int | None = None
     """The stream that is reset; None where the connection ends."""
     limits: Limits = LIMITS
-    at_once: bool = False
+    single_read: bool = False
     """Whether it must come in one read: the connection's window is given back at its end."""
 
 
-def hold(wire: Wire, sid: int = 1) -> bytes:
+def build_incomplete_request(driver: Http2Driver, sid: int = 1) -> bytes:
     """Open a stream, whose request is not complete."""
-    return wire.head(sid, "/t.S/Hold")
+    return driver.build_headers(sid, "/t.S/Hold")
 
 
-def u32(value: int) -> bytes:
+def encode_uint32(value: int) -> bytes:
     return value.to_bytes(4, "big")
 
 
-def fields_head(*fields: tuple[str, str], end: bool = True) -> Callable[[Wire], bytes]:
-    def build(wire: Wire) -> bytes:
+def make_headers_builder(
+    *fields: tuple[str, str], end: bool = True
+) -> Callable[[Http2Driver], bytes]:
+    def build_headers_frame(driver: Http2Driver) -> bytes:
         flags = END_HEADERS | (END_STREAM if end else 0)
-        return frame(HEADERS, flags, 1, wire.encoder.encode(list(fields)))
+        return encode_frame(HEADERS, flags, 1, driver.encoder.encode(list(fields)))
 
-    return build
+    return build_headers_frame
 
 
-GOOD = (
+VALID_HEADERS = (
     (":method", "POST"),
     (":scheme", "http"),
     (":path", "/t.S/Now"),
     ("content-type", "application/grpc"),
 )
 
-FRAMES = [
-    Case(
+FRAME_CASES = [
+    ViolationCase(
         "a frame larger than announced, before its payload",
-        lambda w: frame(DATA, 0, 1, b"x" * 16385)[:9],
+        lambda d: encode_frame(DATA, 0, 1, b"x" * 16385)[:9],
         "FRAME_SIZE_ERROR",
     ),
-    Case("SETTINGS of 5 bytes", lambda w: frame(SETTINGS, 0, 0, b"x" * 5), "FRAME_SIZE_ERROR"),
-    Case(
-        "SETTINGS ACK with payload", lambda w: frame(SETTINGS, ACK, 0, b"x" * 6), "FRAME_SIZE_ERROR"
+    ViolationCase(
+        "SETTINGS of 5 bytes", lambda d: encode_frame(SETTINGS, 0, 0, b"x" * 5), "FRAME_SIZE_ERROR"
     ),
-    Case("PING of 7 bytes", lambda w: frame(PING, 0, 0, b"x" * 7), "FRAME_SIZE_ERROR"),
-    Case(
+    ViolationCase(
+        "SETTINGS ACK with payload",
+        lambda d: encode_frame(SETTINGS, ACK, 0, b"x" * 6),
+        "FRAME_SIZE_ERROR",
+    ),
+    ViolationCase(
+        "PING of 7 bytes", lambda d: encode_frame(PING, 0, 0, b"x" * 7), "FRAME_SIZE_ERROR"
+    ),
+    ViolationCase(
         "RST_STREAM of 3 bytes",
-        lambda w: hold(w) + frame(RST_STREAM, 0, 1, b"xxx"),
+        lambda d: build_incomplete_request(d) + encode_frame(RST_STREAM, 0, 1, b"xxx"),
         "FRAME_SIZE_ERROR",
     ),
-    Case(
-        "WINDOW_UPDATE of 3 bytes", lambda w: frame(WINDOW_UPDATE, 0, 0, b"xxx"), "FRAME_SIZE_ERROR"
+    ViolationCase(
+        "WINDOW_UPDATE of 3 bytes",
+        lambda d: encode_frame(WINDOW_UPDATE, 0, 0, b"xxx"),
+        "FRAME_SIZE_ERROR",
     ),
-    Case("GOAWAY of 7 bytes", lambda w: frame(GOAWAY, 0, 0, b"x" * 7), "FRAME_SIZE_ERROR"),
-    Case(
+    ViolationCase(
+        "GOAWAY of 7 bytes", lambda d: encode_frame(GOAWAY, 0, 0, b"x" * 7), "FRAME_SIZE_ERROR"
+    ),
+    ViolationCase(
         "PRIORITY of 4 bytes",
-        lambda w: hold(w) + frame(PRIORITY, 0, 1, b"xxxx"),
+        lambda d: build_incomplete_request(d) + encode_frame(PRIORITY, 0, 1, b"xxxx"),
         "FRAME_SIZE_ERROR",
         1,
     ),
-    Case(
+    ViolationCase(
         "ENABLE_PUSH 2",
-        lambda w: frames.settings({SettingsParameter.ENABLE_PUSH: 2}),
+        lambda d: frames.encode_settings({SettingsParameter.ENABLE_PUSH: 2}),
         "PROTOCOL_ERROR",
     ),
-    Case(
+    ViolationCase(
         "MAX_FRAME_SIZE 16383",
-        lambda w: frames.settings({SettingsParameter.MAX_FRAME_SIZE: 16383}),
+        lambda d: frames.encode_settings({SettingsParameter.MAX_FRAME_SIZE: 16383}),
         "PROTOCOL_ERROR",
     ),
-    Case(
+    ViolationCase(
         "MAX_FRAME_SIZE 2^24",
-        lambda w: frames.settings({SettingsParameter.MAX_FRAME_SIZE: 2**24}),
+        lambda d: frames.encode_settings({SettingsParameter.MAX_FRAME_SIZE: 2**24}),
         "PROTOCOL_ERROR",
     ),
-    Case(
+    ViolationCase(
         "INITIAL_WINDOW_SIZE 2^31",
-        lambda w: frames.settings({SettingsParameter.INITIAL_WINDOW_SIZE: 2**31}),
+        lambda d: frames.encode_settings({SettingsParameter.INITIAL_WINDOW_SIZE: 2**31}),
         "FLOW_CONTROL_ERROR",
     ),
-    Case("PUSH_PROMISE", lambda w: hold(w) + frame(PUSH_PROMISE, 4, 1, u32(2)), "PROTOCOL_ERROR"),
+    ViolationCase(
+        "PUSH_PROMISE",
+        lambda d: build_incomplete_request(d) + encode_frame(PUSH_PROMISE, 4, 1, encode_uint32(2)),
+        "PROTOCOL_ERROR",
+    ),
 ]
 
-PADDING = [
-    Case(
+PADDING_CASES = [
+    ViolationCase(
         "DATA, pad length as large as the frame",
-        lambda w: hold(w) + frame(DATA, PADDED, 1, b"\5xxxx"),
+        lambda d: build_incomplete_request(d) + encode_frame(DATA, PADDED, 1, b"\5xxxx"),
         "PROTOCOL_ERROR",
     ),
-    Case(
+    ViolationCase(
         "DATA padded, but empty",
-        lambda w: hold(w) + frame(DATA, PADDED, 1, b""),
+        lambda d: build_incomplete_request(d) + encode_frame(DATA, PADDED, 1, b""),
         "FRAME_SIZE_ERROR",
     ),
-    Case(
+    ViolationCase(
         "HEADERS, pad length too large",
-        lambda w: frame(HEADERS, PADDED | END_HEADERS, 1, b"\3x"),
+        lambda d: encode_frame(HEADERS, PADDED | END_HEADERS, 1, b"\3x"),
         "PROTOCOL_ERROR",
     ),
-    Case(
+    ViolationCase(
         "HEADERS without room for priority",
-        lambda w: frame(HEADERS, PRIORITY_FLAG | END_HEADERS, 1, b"xxx"),
+        lambda d: encode_frame(HEADERS, PRIORITY_FLAG | END_HEADERS, 1, b"xxx"),
         "FRAME_SIZE_ERROR",
     ),
 ]
 
-PRIORITIES = [
-    Case(
+PRIORITY_CASES = [
+    ViolationCase(
         "a stream that depends on itself",
-        lambda w: hold(w) + frame(PRIORITY, 0, 1, u32(1) + b"x"),
+        lambda d: (
+            build_incomplete_request(d) + encode_frame(PRIORITY, 0, 1, encode_uint32(1) + b"x")
+        ),
         "PROTOCOL_ERROR",
         1,
     ),
-    Case(
+    ViolationCase(
         "a head that depends on itself",
-        lambda w: frame(HEADERS, PRIORITY_FLAG | END_HEADERS, 1, u32(1) + b"x" + w.block()),
+        lambda d: encode_frame(
+            HEADERS,
+            PRIORITY_FLAG | END_HEADERS,
+            1,
+            encode_uint32(1) + b"x" + d.encode_header_block(),
+        ),
         "PROTOCOL_ERROR",
     ),
 ]
 
-STREAM_IDS = [
-    Case("an even stream id", lambda w: w.head(2), "PROTOCOL_ERROR"),
-    Case("a lower stream id", lambda w: w.head(5) + w.head(3), "PROTOCOL_ERROR"),
-    Case("a stream id used before", lambda w: w.request(1) + w.head(1), "PROTOCOL_ERROR"),
-    Case("DATA on an idle stream", lambda w: frame(DATA, 0, 1, b"x"), "PROTOCOL_ERROR"),
-    Case(
-        "RST_STREAM on an idle stream", lambda w: frame(RST_STREAM, 0, 1, u32(8)), "PROTOCOL_ERROR"
+STREAM_ID_CASES = [
+    ViolationCase("an even stream id", lambda d: d.build_headers(2), "PROTOCOL_ERROR"),
+    ViolationCase(
+        "a lower stream id", lambda d: d.build_headers(5) + d.build_headers(3), "PROTOCOL_ERROR"
     ),
-    Case(
+    ViolationCase(
+        "a stream id used before",
+        lambda d: d.build_request(1) + d.build_headers(1),
+        "PROTOCOL_ERROR",
+    ),
+    ViolationCase(
+        "DATA on an idle stream", lambda d: encode_frame(DATA, 0, 1, b"x"), "PROTOCOL_ERROR"
+    ),
+    ViolationCase(
+        "RST_STREAM on an idle stream",
+        lambda d: encode_frame(RST_STREAM, 0, 1, encode_uint32(8)),
+        "PROTOCOL_ERROR",
+    ),
+    ViolationCase(
         "WINDOW_UPDATE on an idle stream",
-        lambda w: frame(WINDOW_UPDATE, 0, 1, u32(8)),
+        lambda d: encode_frame(WINDOW_UPDATE, 0, 1, encode_uint32(8)),
         "PROTOCOL_ERROR",
     ),
-    Case("DATA on the server's stream", lambda w: frame(DATA, 0, 2, b"x"), "PROTOCOL_ERROR"),
-    Case(
+    ViolationCase(
+        "DATA on the server's stream", lambda d: encode_frame(DATA, 0, 2, b"x"), "PROTOCOL_ERROR"
+    ),
+    ViolationCase(
         "DATA after END_STREAM",
-        lambda w: w.request(1, path="/t.S/Hold") + w.data(1, b"x"),
+        lambda d: d.build_request(1, path="/t.S/Hold") + d.build_data(1, b"x"),
         "STREAM_CLOSED",
         1,
     ),
-    Case(
+    ViolationCase(
         "HEADERS after END_STREAM",
-        lambda w: w.request(1, path="/t.S/Hold") + w.head(1),
+        lambda d: d.build_request(1, path="/t.S/Hold") + d.build_headers(1),
         "STREAM_CLOSED",
         1,
     ),
-    Case("DATA on a closed stream", lambda w: w.request(1) + w.data(1, b"x"), "STREAM_CLOSED", 1),
-    Case("DATA on stream 0", lambda w: frame(DATA, 0, 0, b"x"), "PROTOCOL_ERROR"),
-    Case("HEADERS on stream 0", lambda w: frame(HEADERS, 4, 0, w.block()), "PROTOCOL_ERROR"),
-    Case("PRIORITY on stream 0", lambda w: frame(PRIORITY, 0, 0, b"xxxxx"), "PROTOCOL_ERROR"),
-    Case("RST_STREAM on stream 0", lambda w: frame(RST_STREAM, 0, 0, u32(8)), "PROTOCOL_ERROR"),
-    Case("SETTINGS on a stream", lambda w: hold(w) + frame(SETTINGS, 0, 1, b""), "PROTOCOL_ERROR"),
-    Case("PING on a stream", lambda w: hold(w) + frame(PING, 0, 1, b"x" * 8), "PROTOCOL_ERROR"),
-    Case("GOAWAY on a stream", lambda w: hold(w) + frame(GOAWAY, 0, 1, b"x" * 8), "PROTOCOL_ERROR"),
+    ViolationCase(
+        "DATA on a closed stream",
+        lambda d: d.build_request(1) + d.build_data(1, b"x"),
+        "STREAM_CLOSED",
+        1,
+    ),
+    ViolationCase("DATA on stream 0", lambda d: encode_frame(DATA, 0, 0, b"x"), "PROTOCOL_ERROR"),
+    ViolationCase(
+        "HEADERS on stream 0",
+        lambda d: encode_frame(HEADERS, 4, 0, d.encode_header_block()),
+        "PROTOCOL_ERROR",
+    ),
+    ViolationCase(
+        "PRIORITY on stream 0", lambda d: encode_frame(PRIORITY, 0, 0, b"xxxxx"), "PROTOCOL_ERROR"
+    ),
+    ViolationCase(
+        "RST_STREAM on stream 0",
+        lambda d: encode_frame(RST_STREAM, 0, 0, encode_uint32(8)),
+        "PROTOCOL_ERROR",
+    ),
+    ViolationCase(
+        "SETTINGS on a stream",
+        lambda d: build_incomplete_request(d) + encode_frame(SETTINGS, 0, 1, b""),
+        "PROTOCOL_ERROR",
+    ),
+    ViolationCase(
+        "PING on a stream",
+        lambda d: build_incomplete_request(d) + encode_frame(PING, 0, 1, b"x" * 8),
+        "PROTOCOL_ERROR",
+    ),
+    ViolationCase(
+        "GOAWAY on a stream",
+        lambda d: build_incomplete_request(d) + encode_frame(GOAWAY, 0, 1, b"x" * 8),
+        "PROTOCOL_ERROR",
+    ),
 ]
 
-WINDOWS = [
-    Case("a window increment of 0", lambda w: frame(WINDOW_UPDATE, 0, 0, u32(0)), "PROTOCOL_ERROR"),
-    Case(
+FLOW_CONTROL_CASES = [
+    ViolationCase(
+        "a window increment of 0",
+        lambda d: encode_frame(WINDOW_UPDATE, 0, 0, encode_uint32(0)),
+        "PROTOCOL_ERROR",
+    ),
+    ViolationCase(
         "a window increment of 0 on a stream",
-        lambda w: hold(w) + frame(WINDOW_UPDATE, 0, 1, u32(0)),
+        lambda d: build_incomplete_request(d) + encode_frame(WINDOW_UPDATE, 0, 1, encode_uint32(0)),
         "PROTOCOL_ERROR",
         1,
     ),
-    Case(
+    ViolationCase(
         "connection window above 2^31-1",
-        lambda w: frame(WINDOW_UPDATE, 0, 0, u32(2**31 - 1)),
+        lambda d: encode_frame(WINDOW_UPDATE, 0, 0, encode_uint32(2**31 - 1)),
         "FLOW_CONTROL_ERROR",
     ),
-    Case(
+    ViolationCase(
         "stream window above 2^31-1",
-        lambda w: hold(w) + frame(WINDOW_UPDATE, 0, 1, u32(2**31 - 1)),
+        lambda d: (
+            build_incomplete_request(d)
+            + encode_frame(WINDOW_UPDATE, 0, 1, encode_uint32(2**31 - 1))
+        ),
         "FLOW_CONTROL_ERROR",
         1,
     ),
-    Case(
+    ViolationCase(
         "stream window above 2^31-1 by way of SETTINGS",
-        lambda w: (
-            hold(w)
-            + frame(WINDOW_UPDATE, 0, 1, u32(2**31 - 1 - 65535))
-            + frames.settings({SettingsParameter.INITIAL_WINDOW_SIZE: 65536})
+        lambda d: (
+            build_incomplete_request(d)
+            + encode_frame(WINDOW_UPDATE, 0, 1, encode_uint32(2**31 - 1 - 65535))
+            + frames.encode_settings({SettingsParameter.INITIAL_WINDOW_SIZE: 65536})
         ),
         "FLOW_CONTROL_ERROR",
     ),
-    Case(
+    ViolationCase(
         "more than the connection's window",
-        lambda w: b"".join(hold(w, sid) + w.data(sid, b"x" * 16384) for sid in (1, 3, 5, 7, 9)),
+        lambda d: b"".join(
+            build_incomplete_request(d, sid) + d.build_data(sid, b"x" * 16384)
+            for sid in (1, 3, 5, 7, 9)
+        ),
         "FLOW_CONTROL_ERROR",
         limits=Limits(connection_window=65535),
-        at_once=True,
+        single_read=True,
     ),
-    Case(
+    ViolationCase(
         "more than the stream's window",
-        lambda w: (
-            w.head(1, "/t.S/Stream")
-            + w.data(1, grpc(b"x" * 60000)[:9000])
-            + w.data(1, b"x" * 16384)
+        lambda d: (
+            d.build_headers(1, "/t.S/Stream")
+            + d.build_data(1, encode_grpc_message(b"x" * 60000)[:9000])
+            + d.build_data(1, b"x" * 16384)
         ),
         "FLOW_CONTROL_ERROR",
         1,
@@ -247,354 +324,421 @@ WINDOWS = [
     ),
 ]
 
-HEADS = [
-    Case("CONTINUATION without a head", lambda w: frame(CONTINUATION, 4, 1, b""), "PROTOCOL_ERROR"),
-    Case(
+HEADER_BLOCK_CASES = [
+    ViolationCase(
+        "CONTINUATION without a head",
+        lambda d: encode_frame(CONTINUATION, 4, 1, b""),
+        "PROTOCOL_ERROR",
+    ),
+    ViolationCase(
         "another frame within a head",
-        lambda w: frame(HEADERS, 0, 1, w.block()) + frames.ping(b"x" * 8),
+        lambda d: (
+            encode_frame(HEADERS, 0, 1, d.encode_header_block()) + frames.encode_ping(b"x" * 8)
+        ),
         "PROTOCOL_ERROR",
     ),
-    Case(
+    ViolationCase(
         "a CONTINUATION of another stream",
-        lambda w: frame(HEADERS, 0, 1, w.block()) + frame(CONTINUATION, 4, 3, b""),
+        lambda d: (
+            encode_frame(HEADERS, 0, 1, d.encode_header_block())
+            + encode_frame(CONTINUATION, 4, 3, b"")
+        ),
         "PROTOCOL_ERROR",
     ),
-    Case(
+    ViolationCase(
         "a flood of empty CONTINUATION frames",
-        lambda w: frame(HEADERS, 0, 1, w.block()) + frame(CONTINUATION, 0, 1, b"") * 9,
+        lambda d: (
+            encode_frame(HEADERS, 0, 1, d.encode_header_block())
+            + encode_frame(CONTINUATION, 0, 1, b"") * 9
+        ),
         "ENHANCE_YOUR_CALM",
     ),
-    Case(
+    ViolationCase(
         "a header block without end",
-        lambda w: frame(HEADERS, 0, 1, w.block()) + frame(CONTINUATION, 0, 1, b"\0" * 16384) * 4,
+        lambda d: (
+            encode_frame(HEADERS, 0, 1, d.encode_header_block())
+            + encode_frame(CONTINUATION, 0, 1, b"\0" * 16384) * 4
+        ),
         "ENHANCE_YOUR_CALM",
     ),
-    Case(
-        "an index beyond the tables", lambda w: frame(HEADERS, 4, 1, b"\xfe"), "COMPRESSION_ERROR"
+    ViolationCase(
+        "an index beyond the tables",
+        lambda d: encode_frame(HEADERS, 4, 1, b"\xfe"),
+        "COMPRESSION_ERROR",
     ),
-    Case("a block cut short", lambda w: frame(HEADERS, 4, 1, w.block()[:-1]), "COMPRESSION_ERROR"),
-    Case(
+    ViolationCase(
+        "a block cut short",
+        lambda d: encode_frame(HEADERS, 4, 1, d.encode_header_block()[:-1]),
+        "COMPRESSION_ERROR",
+    ),
+    ViolationCase(
         "an HPACK bomb: one byte for each field of 4 kB",
-        lambda w: frame(HEADERS, 4, 1, w.encoder.encode([("x-big", "v" * 4000)]) + b"\xbe" * 9000),
+        lambda d: encode_frame(
+            HEADERS, 4, 1, d.encoder.encode([("x-big", "v" * 4000)]) + b"\xbe" * 9000
+        ),
         "FRAME_SIZE_ERROR",
         1,
     ),
 ]
 
-NUMBER = ("content-length", "7")
-MALFORMED = [
-    Case(f"malformed head: {name}", build, "PROTOCOL_ERROR", 1)
+CONTENT_LENGTH = ("content-length", "7")
+MALFORMED_REQUEST_CASES = [
+    ViolationCase(f"malformed head: {name}", build, "PROTOCOL_ERROR", 1)
     for name, build in {
-        "uppercase name": fields_head(*GOOD, ("X-A", "1")),
-        "space in a name": fields_head(*GOOD, ("x a", "1")),
-        "empty name": fields_head(*GOOD, ("", "1")),
-        "line break in a value": fields_head(*GOOD, ("x-a", "1\r\nx: 2")),
-        "zero byte in a value": fields_head(*GOOD, ("x-a", "1\0")),
-        "space around a value": fields_head(*GOOD, ("x-a", " 1")),
-        "connection": fields_head(*GOOD, ("connection", "close")),
-        "transfer-encoding": fields_head(*GOOD, ("transfer-encoding", "chunked")),
-        "te other than trailers": fields_head(*GOOD, ("te", "gzip")),
-        "no :method": fields_head(*GOOD[1:]),
-        "no :scheme": fields_head(GOOD[0], *GOOD[2:]),
-        "no :path": fields_head(*GOOD[:2], GOOD[3]),
-        "empty :path": fields_head(*GOOD[:2], (":path", ""), GOOD[3]),
-        ":path twice": fields_head(*GOOD[:3], (":path", "/"), GOOD[3]),
-        "unknown pseudo field": fields_head((":x", "1"), *GOOD),
-        "response's pseudo field": fields_head((":status", "200"), *GOOD),
-        "pseudo field after others": fields_head(*GOOD, (":authority", "x")),
-        "pseudo field after the timeout": fields_head(
-            *GOOD, ("grpc-timeout", "5S"), (":authority", "x")
+        "uppercase name": make_headers_builder(*VALID_HEADERS, ("X-A", "1")),
+        "space in a name": make_headers_builder(*VALID_HEADERS, ("x a", "1")),
+        "empty name": make_headers_builder(*VALID_HEADERS, ("", "1")),
+        "line break in a value": make_headers_builder(*VALID_HEADERS, ("x-a", "1\r\nx: 2")),
+        "zero byte in a value": make_headers_builder(*VALID_HEADERS, ("x-a", "1\0")),
+        "space around a value": make_headers_builder(*VALID_HEADERS, ("x-a", " 1")),
+        "connection": make_headers_builder(*VALID_HEADERS, ("connection", "close")),
+        "transfer-encoding": make_headers_builder(*VALID_HEADERS, ("transfer-encoding", "chunked")),
+        "te other than trailers": make_headers_builder(*VALID_HEADERS, ("te", "gzip")),
+        "no :method": make_headers_builder(*VALID_HEADERS[1:]),
+        "no :scheme": make_headers_builder(VALID_HEADERS[0], *VALID_HEADERS[2:]),
+        "no :path": make_headers_builder(*VALID_HEADERS[:2], VALID_HEADERS[3]),
+        "empty :path": make_headers_builder(*VALID_HEADERS[:2], (":path", ""), VALID_HEADERS[3]),
+        ":path twice": make_headers_builder(*VALID_HEADERS[:3], (":path", "/"), VALID_HEADERS[3]),
+        "unknown pseudo field": make_headers_builder((":x", "1"), *VALID_HEADERS),
+        "response's pseudo field": make_headers_builder((":status", "200"), *VALID_HEADERS),
+        "pseudo field after others": make_headers_builder(*VALID_HEADERS, (":authority", "x")),
+        "pseudo field after the timeout": make_headers_builder(
+            *VALID_HEADERS, ("grpc-timeout", "5S"), (":authority", "x")
         ),
-        "content-length not a number": fields_head(*GOOD, ("content-length", "-1")),
-        "content-length twice": fields_head(*GOOD, NUMBER, ("content-length", "8")),
-        "body shorter than content-length": fields_head(*GOOD, NUMBER),
+        "content-length not a number": make_headers_builder(
+            *VALID_HEADERS, ("content-length", "-1")
+        ),
+        "content-length twice": make_headers_builder(
+            *VALID_HEADERS, CONTENT_LENGTH, ("content-length", "8")
+        ),
+        "body shorter than content-length": make_headers_builder(*VALID_HEADERS, CONTENT_LENGTH),
     }.items()
 ] + [
-    Case(
+    ViolationCase(
         "body longer than content-length",
-        lambda w: w.head(1, "/t.S/Now", NUMBER) + w.data(1, grpc(b"abc")),
+        lambda d: (
+            d.build_headers(1, "/t.S/Now", CONTENT_LENGTH)
+            + d.build_data(1, encode_grpc_message(b"abc"))
+        ),
         "PROTOCOL_ERROR",
         1,
     ),
-    Case(
+    ViolationCase(
         "body shorter than content-length, at last",
-        lambda w: w.head(1, "/t.S/Now", NUMBER) + w.data(1, grpc(b"a"), end=True),
+        lambda d: (
+            d.build_headers(1, "/t.S/Now", CONTENT_LENGTH)
+            + d.build_data(1, encode_grpc_message(b"a"), end=True)
+        ),
         "PROTOCOL_ERROR",
         1,
     ),
-    Case(
+    ViolationCase(
         "a second head that does not end the stream",
-        lambda w: hold(w) + w.head(1),
+        lambda d: build_incomplete_request(d) + d.build_headers(1),
         "PROTOCOL_ERROR",
         1,
     ),
-    Case(
+    ViolationCase(
         "trailers with a pseudo field",
-        lambda w: hold(w) + frame(HEADERS, 5, 1, w.encoder.encode([(":path", "/")])),
+        lambda d: (
+            build_incomplete_request(d)
+            + encode_frame(HEADERS, 5, 1, d.encoder.encode([(":path", "/")]))
+        ),
         "PROTOCOL_ERROR",
         1,
     ),
 ]
 
-SMALL = Limits(nuisance_burst=10, nuisance_rate=1.0, reset_burst=10, reset_rate=1.0)
+LOW_RATE_LIMITS = Limits(
+    overhead_frame_burst=10, overhead_frame_rate=1.0, reset_burst=10, reset_rate=1.0
+)
 
 
-def rapid_reset(wire: Wire) -> bytes:
+def build_rapid_reset_attack(driver: Http2Driver) -> bytes:
     """CVE-2023-44487."""
     return b"".join(
-        wire.request(sid, path="/t.S/Hold") + frames.rst_stream(sid, 8) for sid in range(1, 25, 2)
-    )
-
-
-def made_you_reset(wire: Wire) -> bytes:
-    """CVE-2025-8671: the peer has us do the resetting."""
-    return b"".join(
-        wire.request(sid, path="/t.S/Hold") + frames.window_update(sid, 0)
+        driver.build_request(sid, path="/t.S/Hold") + frames.encode_rst_stream(sid, 8)
         for sid in range(1, 25, 2)
     )
 
 
-def change_windows(wire: Wire) -> bytes:
+def build_made_you_reset_attack(driver: Http2Driver) -> bytes:
+    """CVE-2025-8671: the peer has us do the resetting."""
+    return b"".join(
+        driver.build_request(sid, path="/t.S/Hold") + frames.encode_window_update(sid, 0)
+        for sid in range(1, 25, 2)
+    )
+
+
+def build_window_change_flood(driver: Http2Driver) -> bytes:
     """Fewer than the frames that would be too many by themselves."""
-    streams = b"".join(hold(wire, sid) for sid in range(1, 2 * WINDOWS_A_TOKEN, 2))
-    return streams + frames.settings({SettingsParameter.INITIAL_WINDOW_SIZE: 70_000}) * 8
+    streams = b"".join(
+        build_incomplete_request(driver, sid) for sid in range(1, 2 * WINDOW_CHANGES_PER_TOKEN, 2)
+    )
+    return streams + frames.encode_settings({SettingsParameter.INITIAL_WINDOW_SIZE: 70_000}) * 8
 
 
-FLOODS = [
-    Case("SETTINGS", lambda w: frames.settings({}) * 12, "ENHANCE_YOUR_CALM", limits=SMALL),
-    Case(
+FLOOD_CASES = [
+    ViolationCase(
+        "SETTINGS",
+        lambda d: frames.encode_settings({}) * 12,
+        "ENHANCE_YOUR_CALM",
+        limits=LOW_RATE_LIMITS,
+    ),
+    ViolationCase(
         "PRIORITY",
-        lambda w: hold(w) + frame(PRIORITY, 0, 1, b"\0\0\0\0x") * 12,
+        lambda d: build_incomplete_request(d) + encode_frame(PRIORITY, 0, 1, b"\0\0\0\0x") * 12,
         "ENHANCE_YOUR_CALM",
-        limits=SMALL,
+        limits=LOW_RATE_LIMITS,
     ),
-    Case(
-        "unknown frames", lambda w: frame(0x77, 0, 0, b"") * 12, "ENHANCE_YOUR_CALM", limits=SMALL
+    ViolationCase(
+        "unknown frames",
+        lambda d: encode_frame(0x77, 0, 0, b"") * 12,
+        "ENHANCE_YOUR_CALM",
+        limits=LOW_RATE_LIMITS,
     ),
-    Case(
+    ViolationCase(
         "empty DATA",
-        lambda w: hold(w) + frame(DATA, 0, 1, b"") * 12,
+        lambda d: build_incomplete_request(d) + encode_frame(DATA, 0, 1, b"") * 12,
         "ENHANCE_YOUR_CALM",
-        limits=SMALL,
+        limits=LOW_RATE_LIMITS,
     ),
-    Case(
+    ViolationCase(
         "padding only",
-        lambda w: hold(w) + frame(DATA, PADDED, 1, b"\2xx") * 12,
+        lambda d: build_incomplete_request(d) + encode_frame(DATA, PADDED, 1, b"\2xx") * 12,
         "ENHANCE_YOUR_CALM",
-        limits=SMALL,
+        limits=LOW_RATE_LIMITS,
     ),
-    Case("rapid reset", rapid_reset, "ENHANCE_YOUR_CALM", limits=SMALL),
-    Case("made-you-reset", made_you_reset, "ENHANCE_YOUR_CALM", limits=SMALL),
-    Case(
+    ViolationCase(
+        "rapid reset", build_rapid_reset_attack, "ENHANCE_YOUR_CALM", limits=LOW_RATE_LIMITS
+    ),
+    ViolationCase(
+        "made-you-reset", build_made_you_reset_attack, "ENHANCE_YOUR_CALM", limits=LOW_RATE_LIMITS
+    ),
+    ViolationCase(
         "DATA on closed streams",
-        lambda w: b"".join(w.request(sid) + w.data(sid, b"x") for sid in range(1, 25, 2)),
+        lambda d: b"".join(
+            d.build_request(sid) + d.build_data(sid, b"x") for sid in range(1, 25, 2)
+        ),
         "ENHANCE_YOUR_CALM",
-        limits=SMALL,
+        limits=LOW_RATE_LIMITS,
     ),
-    Case(
+    ViolationCase(
         "HEADERS frames on closed streams",
-        lambda w: w.head(1, "/t.S/Nope") + w.head(1, "/t.S/Nope") * 12,
+        lambda d: d.build_headers(1, "/t.S/Nope") + d.build_headers(1, "/t.S/Nope") * 12,
         "ENHANCE_YOUR_CALM",
-        limits=SMALL,
+        limits=LOW_RATE_LIMITS,
     ),
-    Case(
+    ViolationCase(
         "resets of closed streams",
-        lambda w: w.request(1) + frames.rst_stream(1, 8) * 12,
+        lambda d: d.build_request(1) + frames.encode_rst_stream(1, 8) * 12,
         "ENHANCE_YOUR_CALM",
-        limits=SMALL,
+        limits=LOW_RATE_LIMITS,
     ),
-    Case("PING", lambda w: frames.ping(b"x" * 8) * 4, "ENHANCE_YOUR_CALM"),
-    Case(
+    ViolationCase("PING", lambda d: frames.encode_ping(b"x" * 8) * 4, "ENHANCE_YOUR_CALM"),
+    ViolationCase(
         "SETTINGS that change the windows of many streams",
-        change_windows,
+        build_window_change_flood,
         "ENHANCE_YOUR_CALM",
-        limits=SMALL,
+        limits=LOW_RATE_LIMITS,
     ),
 ]
 
 CASES = [
-    *FRAMES,
-    *PADDING,
-    *PRIORITIES,
-    *STREAM_IDS,
-    *WINDOWS,
-    *HEADS,
-    *MALFORMED,
-    *FLOODS,
+    *FRAME_CASES,
+    *PADDING_CASES,
+    *PRIORITY_CASES,
+    *STREAM_ID_CASES,
+    *FLOW_CONTROL_CASES,
+    *HEADER_BLOCK_CASES,
+    *MALFORMED_REQUEST_CASES,
+    *FLOOD_CASES,
 ]
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 @pytest.mark.parametrize("bytewise", [False, True], ids=["at once", "byte by byte"])
-def test_what_a_hostile_peer_gets(case: Case, bytewise: bool) -> None:
-    wire = Wire(limits=case.limits)
-    raw = case.send(wire)
+def test_violation_resets_stream_or_closes_connection(case: ViolationCase, bytewise: bool) -> None:
+    driver = Http2Driver(limits=case.limits)
+    raw = case.build_input(driver)
     step = len(raw)
-    if bytewise and not case.at_once:
+    if bytewise and not case.single_read:
         step = 1 if len(raw) < 3000 else 500
     lines: list[str] = []
-    for at in range(0, len(raw), step):
-        lines += wire.send(raw[at : at + step])
+    for offset in range(0, len(raw), step):
+        lines += driver.send(raw[offset : offset + step])
     if case.sid is not None:
         assert f"RST_STREAM {case.sid} {case.code}" in lines
-        assert not wire.conn.closed
-        wire.encoder = type(wire.encoder)()  # a table of its own may be behind; literals will do
-        wire.encoder.header_table_size = 0
-        assert wire.send(wire.request(PROBE)) == answer(PROBE, b"hello")
+        assert not driver.conn.closed
+        driver.encoder = type(
+            driver.encoder
+        )()  # a table of its own may be behind; literals will do
+        driver.encoder.header_table_size = 0
+        assert driver.send(driver.build_request(PROBE_STREAM_ID)) == expected_response(
+            PROBE_STREAM_ID, b"hello"
+        )
     else:
-        assert wire.conn.closed
+        assert driver.conn.closed
         assert lines[-1].split()[0] == "GOAWAY"
         assert lines[-1].split()[3] == case.code
-        assert wire.send(wire.request(PROBE)) == []
-        assert not wire.conn.streams
+        assert driver.send(driver.build_request(PROBE_STREAM_ID)) == []
+        assert not driver.conn.streams
 
 
-def test_every_rule_is_what_the_connection_does() -> None:
+def test_connection_follows_stream_state_rules() -> None:
     """The table against a live connection: each frame type in each state."""
-    for (kind, state), verdict in sorted(RULES.items()):
+    for (kind, state), rule in sorted(FRAME_RULES.items()):
         if kind == CONTINUATION and state is StreamState.ZERO:
             continue  # no different from the others
-        wire = Wire()
-        sid = _reach(wire, state)
-        payload = {HEADERS: wire.block("/t.S/Hold")}.get(kind, b"\1" * SIZES.get(kind, 8))
+        driver = Http2Driver()
+        sid = _put_stream_in_state(driver, state)
+        payload = {HEADERS: driver.encode_header_block("/t.S/Hold")}.get(
+            kind, b"\1" * FIXED_PAYLOAD_SIZES.get(kind, 8)
+        )
         flags = END_HEADERS | END_STREAM if kind == HEADERS else 0
-        lines = wire.raw(kind, flags, sid, b"" if kind == SETTINGS else payload)
-        where = f"{frames.FRAME_NAMES[kind]} in {state.name}"
-        if verdict.action is Action.CONNECTION_ERROR:
-            assert lines[-1].startswith("GOAWAY"), where
-            assert verdict.code.name in lines[-1], where
-        elif verdict.action is Action.STREAM_ERROR:
-            assert lines == [f"RST_STREAM {sid} {verdict.code.name}"], where
+        lines = driver.send_frame(kind, flags, sid, b"" if kind == SETTINGS else payload)
+        label = f"{frames.FRAME_NAMES[kind]} in {state.name}"
+        if rule.action is FrameAction.CONNECTION_ERROR:
+            assert lines[-1].startswith("GOAWAY"), label
+            assert rule.code.name in lines[-1], label
+        elif rule.action is FrameAction.STREAM_ERROR:
+            assert lines == [f"RST_STREAM {sid} {rule.code.name}"], label
         else:
-            assert lines == [], where
-            assert not wire.conn.closed, where
+            assert lines == [], label
+            assert not driver.conn.closed, label
 
 
-def _reach(wire: Wire, state: StreamState) -> int:
+def _put_stream_in_state(driver: Http2Driver, state: StreamState) -> int:
     """A stream in that state; its id."""
     if state is StreamState.OPEN:
-        wire.send(hold(wire))
+        driver.send(build_incomplete_request(driver))
     elif state is StreamState.ENDED:
-        wire.send(wire.request(1, path="/t.S/Hold"))
+        driver.send(driver.build_request(1, path="/t.S/Hold"))
     elif state is StreamState.CLOSED:
-        wire.send(wire.request(1))
+        driver.send(driver.build_request(1))
     elif state is StreamState.LINGERING:
-        wire.send(wire.head(1, "/t.S/Nope"))
-    assert state in (StreamState.ZERO, StreamState.IDLE) or wire.conn.state(1) is state
+        driver.send(driver.build_headers(1, "/t.S/Nope"))
+    assert state in (StreamState.ZERO, StreamState.IDLE) or driver.conn.get_stream_state(1) is state
     return 0 if state is StreamState.ZERO else 1
 
 
 # --- what is not in the table, since it takes time or a sequence ---------------------------------
 
 
-def test_floods_are_counted_by_time() -> None:
-    wire = Wire(limits=SMALL)
+def test_frames_within_rate_limit_are_not_a_flood() -> None:
+    driver = Http2Driver(limits=LOW_RATE_LIMITS)
     for _ in range(30):
-        wire.now += 1.0
-        assert wire.send(frames.settings({})) == ["SETTINGS 0 ACK"]
-    assert not wire.conn.closed
+        driver.now += 1.0
+        assert driver.send(frames.encode_settings({})) == ["SETTINGS 0 ACK"]
+    assert not driver.conn.closed
 
 
 @pytest.mark.parametrize(
-    "start",
+    "preface",
     [
         pytest.param(b"PRI * HTTP/2.0\r\n\r\nXX", id="another preface"),
         pytest.param(b"GET / HTTP/1.1\r\n\r\n", id="HTTP/1.1"),
-        pytest.param(PREFACE + frames.ping(b"x" * 8), id="not SETTINGS first"),
-        pytest.param(PREFACE + frame(SETTINGS, ACK, 0, b""), id="an ACK of SETTINGS first"),
+        pytest.param(PREFACE + frames.encode_ping(b"x" * 8), id="not SETTINGS first"),
+        pytest.param(PREFACE + encode_frame(SETTINGS, ACK, 0, b""), id="an ACK of SETTINGS first"),
     ],
 )
-def test_a_wrong_beginning(start: bytes) -> None:
-    wire = Wire(greet=False)
-    lines = wire.send(start)
+def test_invalid_preface_closes_connection(preface: bytes) -> None:
+    driver = Http2Driver(handshake=False)
+    lines = driver.send(preface)
     assert lines[-1].startswith("GOAWAY 0 last=0 PROTOCOL_ERROR")
-    assert wire.conn.closed
+    assert driver.conn.closed
 
 
-@pytest.mark.parametrize("whole", [True, False], ids=["in CONTINUATION", "within a frame"])
-def test_a_head_that_drips_ends(whole: bool) -> None:
-    wire = Wire()
-    raw = frame(HEADERS, 0, 1, wire.block())
-    wire.send(raw if whole else raw[:-3])
+@pytest.mark.parametrize(
+    "complete_frames", [True, False], ids=["in CONTINUATION", "within a frame"]
+)
+def test_slowly_sent_headers_time_out(complete_frames: bool) -> None:
+    driver = Http2Driver()
+    raw = encode_frame(HEADERS, 0, 1, driver.encode_header_block())
+    driver.send(raw if complete_frames else raw[:-3])
     for byte in range(2):
-        wire.tick(LIMITS.header_timeout / 2 - 1)
-        wire.send(frame(CONTINUATION, 0, 1, b"") if whole else raw[-3 + byte :][:1])
-        assert not wire.conn.closed
-    lines = wire.tick(3.0)
+        driver.advance_clock(LIMITS.header_timeout / 2 - 1)
+        driver.send(
+            encode_frame(CONTINUATION, 0, 1, b"") if complete_frames else raw[-3 + byte :][:1]
+        )
+        assert not driver.conn.closed
+    lines = driver.advance_clock(3.0)
     assert lines[-1].startswith("GOAWAY 0 last=0 ENHANCE_YOUR_CALM")
 
 
-def test_more_streams_than_allowed_are_refused() -> None:
-    wire = Wire(limits=Limits(max_concurrent_streams=2), greet=False)
-    lines = wire.send(PREFACE + frames.settings({}))
+def test_streams_beyond_concurrency_limit_are_refused() -> None:
+    driver = Http2Driver(limits=Limits(max_concurrent_streams=2), handshake=False)
+    lines = driver.send(PREFACE + frames.encode_settings({}))
     assert "MAX_CONCURRENT_STREAMS=2" in lines[0]
     for sid in (1, 3):
-        assert wire.send(wire.request(sid, path="/t.S/Hold")) == []
-    assert wire.send(wire.request(5)) == ["RST_STREAM 5 REFUSED_STREAM"]
-    wire.calls[0].reply(b"done")
-    assert wire.flush() == answer(1, b"done")
-    assert wire.send(wire.request(7)) == answer(7, b"hello")
+        assert driver.send(driver.build_request(sid, path="/t.S/Hold")) == []
+    assert driver.send(driver.build_request(5)) == ["RST_STREAM 5 REFUSED_STREAM"]
+    driver.calls[0].reply(b"done")
+    assert driver.flush() == expected_response(1, b"done")
+    assert driver.send(driver.build_request(7)) == expected_response(7, b"hello")
 
 
-def test_what_lingers_is_bounded() -> None:
-    wire = Wire()
+def test_number_of_lingering_streams_is_limited() -> None:
+    driver = Http2Driver()
     for sid in range(1, 2001, 2):
-        wire.send(wire.head(sid, "/t.S/Nope"))
-    assert len(wire.conn._lingering) == LIMITS.max_lingering
+        driver.send(driver.build_headers(sid, "/t.S/Nope"))
+    assert len(driver.conn._lingering) == LIMITS.max_lingering
 
 
-def test_unfinished_requests_are_bounded_in_sum() -> None:
+def test_total_size_of_incomplete_requests_is_limited() -> None:
     limits = Limits(max_receive_backlog=100_000)
-    wire = Wire(limits=limits)
-    part = grpc(b"x" * 50_000)[:16_000]
+    driver = Http2Driver(limits=limits)
+    part = encode_grpc_message(b"x" * 50_000)[:16_000]
     lines = []
     for sid in range(1, 41, 2):
-        lines += wire.send(wire.head(sid, "/t.S/Hold") + wire.data(sid, part))
-        assert wire.conn.recv_backlog <= limits.max_receive_backlog
+        lines += driver.send(driver.build_headers(sid, "/t.S/Hold") + driver.build_data(sid, part))
+        assert driver.conn.recv_backlog <= limits.max_receive_backlog
     failed = [line for line in lines if "too many request bytes are waiting" in line]
     assert len(failed) == 20 - 6
-    assert failed[0] == failure(13, 8, "grpc: too many request bytes are waiting")
+    assert failed[0] == expected_error(13, 8, "grpc: too many request bytes are waiting")
     for sid in range(1, 13, 2):
-        wire.send(frames.rst_stream(sid, 8))
-    assert wire.conn.recv_backlog == 0
+        driver.send(frames.encode_rst_stream(sid, 8))
+    assert driver.conn.recv_backlog == 0
 
 
-def test_a_peer_that_reads_nothing_is_cut() -> None:
+def test_client_that_never_reads_is_disconnected() -> None:
     """Replies wait for its window until they are too many."""
     limits = Limits(max_send_backlog=100_000)
-    wire = Wire(limits=limits)
-    lines = wire.send(frames.settings({SettingsParameter.INITIAL_WINDOW_SIZE: 0}))
+    driver = Http2Driver(limits=limits)
+    lines = driver.send(frames.encode_settings({SettingsParameter.INITIAL_WINDOW_SIZE: 0}))
     for sid in range(1, 21, 2):
-        lines += wire.send(wire.request(sid, b"x" * 15_000))
-        assert wire.conn.backlog <= limits.max_send_backlog
+        lines += driver.send(driver.build_request(sid, b"x" * 15_000))
+        assert driver.conn.backlog <= limits.max_send_backlog
     assert lines[-1] == "GOAWAY 0 last=13 ENHANCE_YOUR_CALM responses are not being read"
-    assert wire.conn.closed
-    assert wire.conn.backlog == 0
+    assert driver.conn.closed
+    assert driver.conn.backlog == 0
 
 
-def test_a_peer_whose_windows_do_not_move_is_cut_in_the_end() -> None:
-    wire = Wire(limits=Limits(max_unsent=10_000))
-    wire.send(frames.settings({SettingsParameter.INITIAL_WINDOW_SIZE: 0}))
-    wire.send(wire.request(1, b"x" * 15_000))
-    patience = LIMITS.write_stall_timeout
-    assert wire.tick(patience - 1) == []
+def test_client_with_stalled_window_times_out() -> None:
+    driver = Http2Driver(limits=Limits(max_unsent=10_000))
+    driver.send(frames.encode_settings({SettingsParameter.INITIAL_WINDOW_SIZE: 0}))
+    driver.send(driver.build_request(1, b"x" * 15_000))
+    timeout = LIMITS.write_stall_timeout
+    assert driver.advance_clock(timeout - 1) == []
     # Any progress is enough.
-    assert wire.send(frames.window_update(1, 1))[0].startswith("DATA 1")
-    assert wire.tick(2) == []
-    assert wire.tick(patience - 3) == []
-    assert not wire.conn.closed
-    assert wire.tick(2) == []
-    assert wire.tick(patience)[-1].endswith("ENHANCE_YOUR_CALM responses are not being read")
+    assert driver.send(frames.encode_window_update(1, 1))[0].startswith("DATA 1")
+    assert driver.advance_clock(2) == []
+    assert driver.advance_clock(timeout - 3) == []
+    assert not driver.conn.closed
+    assert driver.advance_clock(2) == []
+    assert driver.advance_clock(timeout)[-1].endswith(
+        "ENHANCE_YOUR_CALM responses are not being read"
+    )
 
 
-def test_others_are_served_while_one_misbehaves() -> None:
+def test_other_connections_are_served_during_attack() -> None:
     """Connections share nothing that an attack could break: a service of its own methods."""
-    methods = Wire().usual_methods()
-    bad, good = Wire(methods), Wire(methods)
+    methods = Http2Driver().create_default_methods()
+    bad, good = Http2Driver(methods), Http2Driver(methods)
     sid = 1
     for case in CASES:
         if case.limits is LIMITS:
-            bad = Wire(methods)
-            bad.send(case.send(bad))
-            assert good.send(good.request(sid)) == answer(sid, b"hello")
+            bad = Http2Driver(methods)
+            bad.send(case.build_input(bad))
+            assert good.send(good.build_request(sid)) == expected_response(sid, b"hello")
             sid += 2

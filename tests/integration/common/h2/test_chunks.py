@@ -16,10 +16,15 @@ from kvorum.common.h2.core.frames import (
     HEADERS,
     PADDED,
     PREFACE,
-    frame,
+    encode_frame,
 )
 from kvorum.common.h2.core.limits import Limits
-from tests.integration.common.h2.h2wire import Frame, Wire, answer, grpc
+from tests.integration.common.h2.h2wire import (
+    Http2Driver,
+    ParsedFrame,
+    encode_grpc_message,
+    expected_response,
+)
 
 LIMITS = Limits(max_receive_message=500, max_concurrent_streams=6)
 
@@ -27,7 +32,7 @@ MESSAGES = st.sampled_from([b"", b"a", b"hello", b"x" * 300, b"y" * 501])
 PATHS = st.sampled_from(
     ["/t.S/Now", "/t.S/Now", "/t.S/Now", "/t.S/Hold", "/t.S/Stream", "/t.S/None", "bad"]
 )
-EXTRA = st.sampled_from(
+EXTRA_HEADERS = st.sampled_from(
     [
         (),
         (),
@@ -45,165 +50,181 @@ EXTRA = st.sampled_from(
     ]
 )
 # What a request may look like on the wire; only the first two take the short path.
-SHORT_SHAPES = ["plain", "plain", "late body", "late body"]
-LONG_SHAPES = ["padded", "halves", "two", "late end", "flag", "no end", "short"]
-SHAPES = st.sampled_from(SHORT_SHAPES + LONG_SHAPES)
-REQUESTS = st.tuples(PATHS, EXTRA, MESSAGES, SHAPES)
-OTHERS = st.sampled_from(["ping", "update", "reset", "settings", "priority", "unknown", "sid jump"])
-SCRIPTS = st.lists(REQUESTS | OTHERS, max_size=12)
+FAST_PATH_FRAMINGS = ["plain", "plain", "late body", "late body"]
+GENERAL_PATH_FRAMINGS = ["padded", "halves", "two", "late end", "flag", "no end", "short"]
+FRAMINGS = st.sampled_from(FAST_PATH_FRAMINGS + GENERAL_PATH_FRAMINGS)
+REQUESTS = st.tuples(PATHS, EXTRA_HEADERS, MESSAGES, FRAMINGS)
+CONTROL_STEPS = st.sampled_from(
+    ["ping", "update", "reset", "settings", "priority", "unknown", "sid jump"]
+)
+SCRIPTS = st.lists(REQUESTS | CONTROL_STEPS, max_size=12)
 
 
-def build(wire: Wire, script: list[object]) -> bytes:
+def encode_script(driver: Http2Driver, script: list[object]) -> bytes:
     sid = 1
-    out = [PREFACE, frames.settings({})]
-    late: list[bytes] = []
+    out = [PREFACE, frames.encode_settings({})]
+    late_bodies: list[bytes] = []
     for step in script:
         if isinstance(step, tuple):
-            path, extra, message, shape = step
-            out += [wire.head(sid, path, *extra), body(wire, sid, message, shape)]
-            if shape == "late body":  # as clients do that send all heads first
-                late.append(out.pop())
+            path, extra, message, framing = step
+            out += [
+                driver.build_headers(sid, path, *extra),
+                build_body_frames(driver, sid, message, framing),
+            ]
+            if framing == "late body":  # as clients do that send all heads first
+                late_bodies.append(out.pop())
             sid += 2
         elif step == "sid jump":
             sid += 10
         else:
-            out.append(other(str(step), max(1, sid - 2)))
-    return b"".join(out + late)
+            out.append(build_control_frame(str(step), max(1, sid - 2)))
+    return b"".join(out + late_bodies)
 
 
-def body(wire: Wire, sid: int, message: bytes, shape: str) -> bytes:
-    data = grpc(message)
+def build_body_frames(driver: Http2Driver, sid: int, message: bytes, framing: str) -> bytes:
+    data = encode_grpc_message(message)
     half = len(data) // 2
-    if shape == "padded":
-        return frame(DATA, PADDED | END_STREAM, sid, b"\3" + data + b"\0\0\0")
-    if shape == "halves":
-        return wire.data(sid, data[:half]) + wire.data(sid, data[half:], end=True)
-    if shape == "two":
-        return wire.data(sid, data + data, end=True)
-    if shape == "late end":
-        return wire.data(sid, data) + wire.data(sid, b"", end=True)
-    if shape == "flag":
-        return wire.data(sid, grpc(message, 1), end=True)
-    if shape == "short":
-        return wire.data(sid, data[:-1], end=True)
-    return wire.data(sid, data, end=shape != "no end")
+    if framing == "padded":
+        return encode_frame(DATA, PADDED | END_STREAM, sid, b"\3" + data + b"\0\0\0")
+    if framing == "halves":
+        return driver.build_data(sid, data[:half]) + driver.build_data(sid, data[half:], end=True)
+    if framing == "two":
+        return driver.build_data(sid, data + data, end=True)
+    if framing == "late end":
+        return driver.build_data(sid, data) + driver.build_data(sid, b"", end=True)
+    if framing == "flag":
+        return driver.build_data(sid, encode_grpc_message(message, 1), end=True)
+    if framing == "short":
+        return driver.build_data(sid, data[:-1], end=True)
+    return driver.build_data(sid, data, end=framing != "no end")
 
 
-def other(kind: str, sid: int) -> bytes:
+def build_control_frame(kind: str, sid: int) -> bytes:
     return {
-        "ping": frames.ping(b"12345678"),
-        "update": frames.window_update(0, 100),
-        "reset": frames.rst_stream(sid, 8),
-        "settings": frames.settings({frames.SettingsParameter.INITIAL_WINDOW_SIZE: 70_000}),
-        "priority": frame(frames.PRIORITY, 0, sid, b"\0\0\0\0x"),
-        "unknown": frame(0x55, 0xFF, sid, b"whatever"),
+        "ping": frames.encode_ping(b"12345678"),
+        "update": frames.encode_window_update(0, 100),
+        "reset": frames.encode_rst_stream(sid, 8),
+        "settings": frames.encode_settings({frames.SettingsParameter.INITIAL_WINDOW_SIZE: 70_000}),
+        "priority": encode_frame(frames.PRIORITY, 0, sid, b"\0\0\0\0x"),
+        "unknown": encode_frame(0x55, 0xFF, sid, b"whatever"),
     }[kind]
 
 
-def outcome(raw: bytes, cuts: list[int], *, short: bool = True, until: float = inf) -> list[str]:
-    """All frames that the server sends, what its handlers saw, and its counters. ``until`` is 0 for
+def run_connection(
+    raw: bytes, split_offsets: list[int], *, fast_path: bool = True, deadline: float = inf
+) -> list[str]:
+    """All frames that the server sends, what its handlers saw, and its counters. ``deadline`` is 0 for
     a server that has time for one call in each turn."""
-    wire = Wire(limits=LIMITS, greet=False)
-    if not short:
-        wire.conn.on_settled = lambda: None  # type: ignore[method-assign]
-    sent: list[Frame] = []
-    for at, end in zip([0, *cuts], [*cuts, len(raw)], strict=True):
-        wire.conn.receive(raw[at:end], wire.now, until)
-        sent += wire.frames()
-        while wire.conn.behind:
-            wire.conn.receive(b"", wire.now, until)
-            sent += wire.frames()
-    conn = wire.conn
+    driver = Http2Driver(limits=LIMITS, handshake=False)
+    if not fast_path:
+        driver.conn.on_first_settings = lambda: None  # type: ignore[method-assign]
+    sent: list[ParsedFrame] = []
+    for offset, end in zip([0, *split_offsets], [*split_offsets, len(raw)], strict=True):
+        driver.conn.receive(raw[offset:end], driver.now, deadline)
+        sent += driver.read_frames()
+        while driver.conn.has_pending_input:
+            driver.conn.receive(b"", driver.now, deadline)
+            sent += driver.read_frames()
+    conn = driver.conn
     counters = [
         f"{path} {method.started} {method.received} {method.sent} {method.handled}"
-        for path, method in sorted(conn.service.methods.items())
+        for path, method in sorted(conn.context.methods.items())
     ]
     windows = [f"{conn.data_sent} {conn.recv_backlog} {conn.last_sid} {sorted(conn.streams)}"]
-    return [*map(str, sent), *wire.seen, *counters, *windows]
+    return [*map(str, sent), *driver.events, *counters, *windows]
 
 
 @settings(max_examples=100)
 @given(SCRIPTS, st.data())
 @example([("/t.S/Now", (), b"hello", "plain"), "reset", "sid jump", "update"], None)
 @pytest.mark.slow
-def test_any_cuts_give_the_same_outcome(script: list[object], data: st.DataObject | None) -> None:
-    raw = build(Wire(greet=False), script)
-    whole = outcome(raw, [])
+def test_split_input_gives_same_result(script: list[object], data: st.DataObject | None) -> None:
+    raw = encode_script(Http2Driver(handshake=False), script)
+    expected = run_connection(raw, [])
     if data is not None:
-        cuts = data.draw(st.lists(st.integers(0, len(raw)), max_size=10).map(sorted))
-        assert outcome(raw, cuts) == whole
-    assert outcome(raw, list(range(1, len(raw)))) == whole
-    assert outcome(raw, [], until=0.0) == whole
+        split_offsets = data.draw(st.lists(st.integers(0, len(raw)), max_size=10).map(sorted))
+        assert run_connection(raw, split_offsets) == expected
+    assert run_connection(raw, list(range(1, len(raw)))) == expected
+    assert run_connection(raw, [], deadline=0.0) == expected
 
 
 @settings(max_examples=60)
 @given(SCRIPTS)
 @pytest.mark.interpreted_only
-def test_the_short_path_does_what_the_general_path_does(script: list[object]) -> None:
-    raw = build(Wire(greet=False), script)
-    assert outcome(raw, []) == outcome(raw, [], short=False)
+def test_fast_path_matches_general_path(script: list[object]) -> None:
+    raw = encode_script(Http2Driver(handshake=False), script)
+    assert run_connection(raw, []) == run_connection(raw, [], fast_path=False)
 
 
 @settings(max_examples=80)
 @given(st.binary(max_size=200), SCRIPTS)
-def test_noise_never_raises(noise: bytes, script: list[object]) -> None:
-    wire = Wire(limits=LIMITS, greet=False)
-    wire.send(build(wire, script) + noise)
-    wire.tick(1.0)
-    assert wire.conn.recv_backlog >= 0
-    assert not wire.reports
+def test_random_input_never_raises(noise: bytes, script: list[object]) -> None:
+    driver = Http2Driver(limits=LIMITS, handshake=False)
+    driver.send(encode_script(driver, script) + noise)
+    driver.advance_clock(1.0)
+    assert driver.conn.recv_backlog >= 0
+    assert not driver.reported_errors
 
 
 @settings(max_examples=60)
 @given(SCRIPTS, st.integers(0, 5000), st.integers(0, 255))
-def test_a_flipped_byte_never_raises(script: list[object], at: int, byte: int) -> None:
-    wire = Wire(limits=LIMITS, greet=False)
-    raw = bytearray(build(wire, script))
-    raw[at % len(raw)] = byte
-    wire.conn.receive(bytes(raw), wire.now)
-    wire.conn.take()
-    wire.conn.lost()
-    assert wire.conn.recv_backlog == 0
-    assert wire.conn.backlog == 0
-    assert not wire.reports
+def test_corrupt_byte_never_raises(script: list[object], offset: int, byte: int) -> None:
+    driver = Http2Driver(limits=LIMITS, handshake=False)
+    raw = bytearray(encode_script(driver, script))
+    raw[offset % len(raw)] = byte
+    driver.conn.receive(bytes(raw), driver.now)
+    driver.conn.take_output()
+    driver.conn.on_connection_lost()
+    assert driver.conn.recv_backlog == 0
+    assert driver.conn.backlog == 0
+    assert not driver.reported_errors
 
 
-def test_requests_in_one_read_are_answered_in_one_write() -> None:
-    wire = Wire()
-    raw = b"".join(wire.request(sid, b"%d" % sid) for sid in range(1, 41, 2))
-    lines = wire.send(raw)
-    assert lines == [line for sid in range(1, 41, 2) for line in answer(sid, b"%d" % sid)]
-    assert wire.woken == 0
+def test_requests_in_one_read_get_responses_in_one_write() -> None:
+    driver = Http2Driver()
+    raw = b"".join(driver.build_request(sid, b"%d" % sid) for sid in range(1, 41, 2))
+    lines = driver.send(raw)
+    assert lines == [
+        line for sid in range(1, 41, 2) for line in expected_response(sid, b"%d" % sid)
+    ]
+    assert driver.wake_count == 0
 
 
 @pytest.mark.interpreted_only
-def test_the_short_path_is_taken() -> None:
+def test_simple_requests_use_fast_path() -> None:
     """Or the tests above would compare the general path with itself."""
-    wire = Wire()
-    general: list[int] = []
-    frame_at = wire.conn._frame_at
+    driver = Http2Driver()
+    general_path_offsets: list[int] = []
+    frame_at = driver.conn._process_frame_at
 
-    def counting(data: bytes, pos: int, end: int) -> int:
-        general.append(pos)
+    def record_and_parse_frame(data: bytes, pos: int, end: int) -> int:
+        general_path_offsets.append(pos)
         return frame_at(data, pos, end)
 
-    wire.conn._frame_at = counting  # type: ignore[method-assign]
-    wire.send(wire.request(1) + wire.request(3))
-    wire.send(wire.head(5) + wire.head(7, "/t.S/Now", ("grpc-timeout", "7S")))
-    wire.send(wire.data(7, grpc(b"x"), end=True) + wire.data(5, grpc(b"x"), end=True))
-    assert general == []
-    wire.conn.short = False
-    assert wire.send(wire.request(9)) == answer(9, b"hello")
-    assert len(general) == 2
+    driver.conn._process_frame_at = record_and_parse_frame  # type: ignore[method-assign]
+    driver.send(driver.build_request(1) + driver.build_request(3))
+    driver.send(
+        driver.build_headers(5) + driver.build_headers(7, "/t.S/Now", ("grpc-timeout", "7S"))
+    )
+    driver.send(
+        driver.build_data(7, encode_grpc_message(b"x"), end=True)
+        + driver.build_data(5, encode_grpc_message(b"x"), end=True)
+    )
+    assert general_path_offsets == []
+    driver.conn.fast_path_enabled = False
+    assert driver.send(driver.build_request(9)) == expected_response(9, b"hello")
+    assert len(general_path_offsets) == 2
 
 
-def test_a_block_learnt_before_a_table_change_is_forgotten() -> None:
+def test_hpack_table_change_invalidates_header_cache() -> None:
     """The same bytes mean another path after an insertion; the cache must not say otherwise."""
-    wire = Wire()
-    wire.send(wire.request(1) + wire.request(3))
-    block = wire.block()  # now all indexed
-    assert block in wire.conn._heads
-    wire.send(wire.head(5, "/t.S/None", end=True))
-    assert block not in wire.conn._heads
-    renamed = frame(HEADERS, END_HEADERS, 7, block) + wire.data(7, grpc(b"?"), end=True)
-    assert wire.send(renamed) != answer(7, b"?")
+    driver = Http2Driver()
+    driver.send(driver.build_request(1) + driver.build_request(3))
+    block = driver.encode_header_block()  # now all indexed
+    assert block in driver.conn._header_cache
+    driver.send(driver.build_headers(5, "/t.S/None", end=True))
+    assert block not in driver.conn._header_cache
+    stale_request = encode_frame(HEADERS, END_HEADERS, 7, block) + driver.build_data(
+        7, encode_grpc_message(b"?"), end=True
+    )
+    assert driver.send(stale_request) != expected_response(7, b"?")

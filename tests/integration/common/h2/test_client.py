@@ -12,39 +12,42 @@ import pytest
 from kvorum.common.errors import Code
 from kvorum.common.h2.core import Limits, RpcError, frames
 from kvorum.common.h2.core.frames import END_HEADERS, END_STREAM, HEADERS, ErrorCode
-from kvorum.common.h2.core.hpack import encode
+from kvorum.common.h2.core.hpack import encode_header_block
 from kvorum.common.h2.server import GrpcServer
-from tests.harness.channels import CLIENT_LIMITS, Channel
-from tests.harness.loops import run, story, until
-from tests.harness.streams import messages, server_stream
-from tests.integration.common.h2.h2site import Site, serving
-from tests.integration.common.h2.h2wire import Reader, grpc
+from tests.harness.channels import CLIENT_LIMITS, GrpcChannel
+from tests.harness.loops import async_test, poll_until, run_async
+from tests.harness.streams import iter_stream_messages, open_server_stream
+from tests.integration.common.h2.h2site import SampleServer, run_sample_server
+from tests.integration.common.h2.h2wire import FrameParser, encode_grpc_message
 
-Story = Callable[[Site, Channel], Awaitable[None]]
-
-
-def against_site(story: Story, **options: object) -> None:
-    async def whole() -> None:
-        async with serving() as site, Channel("127.0.0.1", site.port, **options) as channel:  # type: ignore[arg-type]
-            await story(site, channel)
-
-    run(whole())
+Scenario = Callable[[SampleServer, GrpcChannel], Awaitable[None]]
 
 
-def test_unary_calls() -> None:
-    async def story(site: Site, channel: Channel) -> None:
+def run_with_sample_server(scenario: Scenario, **options: object) -> None:
+    async def connect_and_run() -> None:
+        async with (
+            run_sample_server() as sample,
+            GrpcChannel("127.0.0.1", sample.port, **options) as channel,
+        ):  # type: ignore[arg-type]
+            await scenario(sample, channel)
+
+    run_async(connect_and_run())
+
+
+def test_unary_calls_share_one_connection() -> None:
+    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
         sizes = [0, 1, 16379, 16380, 70_000, 2_000_000]
         for size in sizes:
             assert await channel.unary("/t.S/Now", b"x" * size) == b"x" * size
-        many = [channel.unary("/t.S/Later", b"%d" % n) for n in range(500)]
-        assert await asyncio.gather(*many) == [b"%d" % n for n in range(500)]
-        assert len(site.server.links) == 1
+        calls = [channel.unary("/t.S/Later", b"%d" % n) for n in range(500)]
+        assert await asyncio.gather(*calls) == [b"%d" % n for n in range(500)]
+        assert len(sample.server.connections) == 1
 
-    against_site(story)
+    run_with_sample_server(run_scenario)
 
 
 def test_errors_have_code_and_message() -> None:
-    async def story(site: Site, channel: Channel) -> None:
+    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
         with pytest.raises(RpcError) as caught:
             await channel.unary("/t.S/Fail", "wörld 100%".encode())
         assert caught.value.code is not None
@@ -52,171 +55,173 @@ def test_errors_have_code_and_message() -> None:
         assert str(caught.value) == "FAILED_PRECONDITION: no: wörld 100%"
         assert str(RpcError(77, "odd")) == "77: odd"
 
-    against_site(story)
+    run_with_sample_server(run_scenario)
 
 
-def test_a_message_too_large_for_the_client() -> None:
-    async def story(site: Site, channel: Channel) -> None:
+def test_oversized_response_fails_only_its_call() -> None:
+    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
         with pytest.raises(RpcError, match=r"larger than max \(200 vs. 100\)"):
             await channel.unary("/t.S/Now", b"x" * 200)
         assert await channel.unary("/t.S/Now", b"x") == b"x"
 
-    against_site(story, limits=CLIENT_LIMITS.changed(max_receive_message=100))
+    run_with_sample_server(
+        run_scenario, limits=CLIENT_LIMITS.with_overrides(max_receive_message=100)
+    )
 
 
-def test_streams_of_all_kinds() -> None:
-    async def story(site: Site, channel: Channel) -> None:
-        async with await channel.stream("/t.S/Sum") as sum_up:
+def test_client_server_and_bidirectional_streams_work() -> None:
+    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
+        async with await channel.open_stream("/t.S/Sum") as sum_call:
             for number in range(100):
-                await sum_up.send(b"%d" % number)
-            await sum_up.end()
-            assert await sum_up.recv() == b"4950"
-        call = await server_stream(channel, "/t.S/Count", b"5 0")
-        assert [int(message) async for message in messages(call)] == [4, 3, 2, 1, 0]
-        async with await channel.stream("/t.S/Echo") as both:
+                await sum_call.send(b"%d" % number)
+            await sum_call.close_send()
+            assert await sum_call.recv() == b"4950"
+        call = await open_server_stream(channel, "/t.S/Count", b"5 0")
+        assert [int(message) async for message in iter_stream_messages(call)] == [4, 3, 2, 1, 0]
+        async with await channel.open_stream("/t.S/Echo") as echo_call:
             for number in range(3):
-                await both.send(b"%d" % number)
-                assert await both.recv() == b"%d" % number
-            await both.end()
-            assert await both.recv() is None
-            assert await both.recv() is None
-            assert both._status == (0, "")
+                await echo_call.send(b"%d" % number)
+                assert await echo_call.recv() == b"%d" % number
+            await echo_call.close_send()
+            assert await echo_call.recv() is None
+            assert await echo_call.recv() is None
+            assert echo_call._status == (0, "")
 
-    against_site(story)
+    run_with_sample_server(run_scenario)
 
 
-def test_metadata_goes_there() -> None:
-    async def story(site: Site, channel: Channel) -> None:
-        more = [("token", "abc")]
-        call = asyncio.ensure_future(channel.unary("/t.S/Hold", b"", metadata=more))
-        await site.arrived.wait()
-        got = site.held[0].metadata
-        assert ("token", "abc") in got
-        assert ("always", "1") in got
-        site.held[0].reply(b"")
+def test_metadata_reaches_server() -> None:
+    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
+        metadata = [("token", "abc")]
+        call = asyncio.ensure_future(channel.unary("/t.S/Hold", b"", metadata=metadata))
+        await sample.call_arrived.wait()
+        received = sample.held_calls[0].metadata
+        assert ("token", "abc") in received
+        assert ("always", "1") in received
+        sample.held_calls[0].reply(b"")
         await call
 
-    against_site(story, metadata=[("always", "1")])
+    run_with_sample_server(run_scenario, metadata=[("always", "1")])
 
 
-def test_deadlines() -> None:
-    async def story(site: Site, channel: Channel) -> None:
+def test_calls_fail_when_deadline_expires() -> None:
+    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
         with pytest.raises(RpcError, match="DEADLINE_EXCEEDED: context deadline exceeded"):
             await channel.unary("/t.S/Hold", b"", timeout=0.05)
-        await until(lambda: site.cancelled == site.held)
-        async with await channel.stream("/t.S/Echo", timeout=0.05) as call:
+        await poll_until(lambda: sample.canceled_calls == sample.held_calls)
+        async with await channel.open_stream("/t.S/Echo", timeout=0.05) as call:
             with pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):
                 await call.recv()
         assert await channel.unary("/t.S/Now", b"x", timeout=5) == b"x"
 
-    against_site(story)
+    run_with_sample_server(run_scenario)
 
 
-def test_cancelling_a_task_cancels_the_call() -> None:
-    async def story(site: Site, channel: Channel) -> None:
+def test_canceling_task_cancels_call() -> None:
+    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
         call = asyncio.ensure_future(channel.unary("/t.S/Hold", b""))
-        await site.arrived.wait()
+        await sample.call_arrived.wait()
         call.cancel()
         with pytest.raises(asyncio.CancelledError):
             await call
-        await until(lambda: site.cancelled == site.held)
-        async with await channel.stream("/t.S/Echo") as both:
-            await both.send(b"x")
-            assert await both.recv() == b"x"
-        await until(lambda: len(site.cancelled) == 2)
+        await poll_until(lambda: sample.canceled_calls == sample.held_calls)
+        async with await channel.open_stream("/t.S/Echo") as echo_call:
+            await echo_call.send(b"x")
+            assert await echo_call.recv() == b"x"
+        await poll_until(lambda: len(sample.canceled_calls) == 2)
 
-    against_site(story)
+    run_with_sample_server(run_scenario)
 
 
-def test_a_slow_reader_stops_the_server() -> None:
-    async def story(site: Site, channel: Channel) -> None:
-        call = await server_stream(channel, "/t.S/Count", b"5000 2000")
-        await until(lambda: site.largest_backlog >= 100_000)
+def test_slow_reader_applies_backpressure_to_server() -> None:
+    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
+        call = await open_server_stream(channel, "/t.S/Count", b"5000 2000")
+        await poll_until(lambda: sample.largest_backlog >= 100_000)
         count = 0
-        async for _ in messages(call):
+        async for _ in iter_stream_messages(call):
             count += 1
         assert count == 5000
 
-    against_site(story)
+    run_with_sample_server(run_scenario)
 
 
-def test_sending_waits_for_the_server() -> None:
-    async def story(site: Site, channel: Channel) -> None:
-        async with await channel.stream("/t.S/Echo") as call:
+def test_send_blocks_under_backpressure() -> None:
+    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
+        async with await channel.open_stream("/t.S/Echo") as call:
             # Nothing of the echo is read, so that everything backs up at last.
-            sender = asyncio.ensure_future(flood(call))
-            await until(lambda: call.rpc.backlog > 100_000)
+            sender = asyncio.ensure_future(send_large_messages(call))
+            await poll_until(lambda: call.rpc.backlog > 100_000)
             assert not sender.done()
             for _ in range(200):
                 assert await call.recv() == b"x" * 100_000
             await sender
 
-    async def flood(call: object) -> None:
+    async def send_large_messages(call: object) -> None:
         for _ in range(200):
             await call.send(b"x" * 100_000)  # type: ignore[attr-defined]
 
-    against_site(story)
+    run_with_sample_server(run_scenario)
 
 
-def test_responses_may_cross_any_number_of_cancellations() -> None:
-    async def story(site: Site, channel: Channel) -> None:
-        calls = [await channel.begun("/t.S/Hold", b"", 60, ()) for _ in range(600)]
-        await until(lambda: len(site.held) == 600)
-        [link] = site.server.links
-        for call, held in zip(calls, list(site.held), strict=True):
+def test_responses_to_canceled_calls_do_not_close_connection() -> None:
+    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
+        calls = [await channel.start_unary("/t.S/Hold", b"", 60, ()) for _ in range(600)]
+        await poll_until(lambda: len(sample.held_calls) == 600)
+        [connection] = sample.server.connections
+        for call, held in zip(calls, list(sample.held_calls), strict=True):
             call.future.cancel()
             call.rpc.cancel()
             held.reply(b"too late")
         assert await channel.unary("/t.S/Now", b"x") == b"x"
-        assert site.server.links == {link}
+        assert sample.server.connections == {connection}
 
-    against_site(story)
+    run_with_sample_server(run_scenario)
 
 
-def test_a_cancelled_stream() -> None:
-    async def story(site: Site, channel: Channel) -> None:
-        call = await channel.stream("/t.S/Echo")
+def test_canceled_stream_raises_and_notifies_server() -> None:
+    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
+        call = await channel.open_stream("/t.S/Echo")
         await call.send(b"x")
         assert await call.recv() == b"x"
         call.cancel()
         call.cancel()
         with pytest.raises(RpcError, match="CANCELLED: context canceled"):
             await call.recv()
-        await until(lambda: len(site.cancelled) == 1)
+        await poll_until(lambda: len(sample.canceled_calls) == 1)
 
-    against_site(story)
+    run_with_sample_server(run_scenario)
 
 
-def test_sending_after_the_servers_end() -> None:
-    async def story(site: Site, channel: Channel) -> None:
-        call = await channel.stream("/t.S/Count")
+def test_send_fails_after_server_ends_stream() -> None:
+    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
+        call = await channel.open_stream("/t.S/Count")
         await call.send(b"2 0")
         assert [await call.recv() for _ in range(3)] == [b"1", b"0", None]
         with pytest.raises(RpcError, match="already ended"):
             await call.send(b"2 0")
 
-    against_site(story)
+    run_with_sample_server(run_scenario)
 
 
-def test_a_connection_without_ids_left_is_replaced() -> None:
-    async def story(site: Site, channel: Channel) -> None:
+def test_connection_is_replaced_when_stream_ids_run_out() -> None:
+    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
         assert await channel.unary("/t.S/Now", b"1") == b"1"
-        next(iter(channel.links)).core._next_sid = 2**31 - 1
+        next(iter(channel.protocols)).conn._next_sid = 2**31 - 1
         assert await channel.unary("/t.S/Now", b"2") == b"2"
         assert await channel.unary("/t.S/Now", b"3") == b"3"
-        await until(lambda: len(channel.links) == 1)
-        assert next(iter(channel.links)).core._next_sid == 3
+        await poll_until(lambda: len(channel.protocols) == 1)
+        assert next(iter(channel.protocols)).conn._next_sid == 3
 
-    against_site(story)
+    run_with_sample_server(run_scenario)
 
 
-def test_calls_that_wait_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvorum.common.h2.client.channel._WAITING_CALLS", 3)
+def test_number_of_waiting_calls_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvorum.common.h2.client.channel._MAX_WAITING_CALLS", 3)
 
-    async def script(server: FakePeer) -> None:
-        await server.to_the_end()
+    async def serve_connection(server: FakeServerConnection) -> None:
+        await server.read_until_eof()
 
-    async def story(server: FakeServer, channel: Channel) -> None:
+    async def run_scenario(server: FakeServer, channel: GrpcChannel) -> None:
         waiting = [
             asyncio.ensure_future(channel.unary("/t.S/Now", b"", timeout=0.1)) for _ in range(3)
         ]
@@ -227,286 +232,321 @@ def test_calls_that_wait_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         assert all("DEADLINE_EXCEEDED" in str(result) for result in results)
         assert not channel._waiters, "who gave up has left the queue"
 
-    against_fake(script, story)
+    run_with_fake_server(serve_connection, run_scenario)
 
 
-def test_a_place_that_is_given_up_at_once_goes_to_the_next() -> None:
-    async def story(site: Site, channel: Channel) -> None:
-        first, second = (asyncio.ensure_future(channel._wait(None)) for _ in range(2))
+def test_slot_of_canceled_waiter_goes_to_next_waiter() -> None:
+    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
+        first, second = (
+            asyncio.ensure_future(channel._wait_for_state_change(None)) for _ in range(2)
+        )
         await asyncio.sleep(0)
-        channel.vacant()
+        channel.on_stream_available()
         first.cancel()  # in the turn in which it was woken
         await asyncio.wait_for(second, 5)
         assert first.cancelled()
 
-    against_site(story)
+    run_with_sample_server(run_scenario)
 
 
 # --- connections ---------------------------------------------------------------------------------
 
 
-class FakePeer:
-    """The server's end of one connection, in raw frames. ``seen`` is what the client sent."""
+class FakeServerConnection:
+    """The server's end of one connection, in raw frames. ``received`` is what the client sent."""
 
     def __init__(
         self, number: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         self.number = number
         self.reader, self.writer = reader, writer
-        self.frames = Reader()
-        self.seen: list[str] = []
+        self.parser = FrameParser()
+        self.received: list[str] = []
 
-    async def until(self, text: str) -> None:
-        while not any(text in line for line in self.seen):
+    async def wait_for_frame(self, text: str) -> None:
+        while not any(text in line for line in self.received):
             data = await self.reader.read(65536)
             if not data:
-                raise EOFError(self.seen)
-            self.seen += map(str, self.frames.read(data))
+                raise EOFError(self.received)
+            self.received += map(str, self.parser.parse_frames(data))
 
-    async def to_the_end(self) -> None:
+    async def read_until_eof(self) -> None:
         await self.reader.read()
 
     def send(self, *parts: bytes) -> None:
         self.writer.write(b"".join(parts))
 
 
-Script = Callable[[FakePeer], Awaitable[None]]
+ServerScript = Callable[[FakeServerConnection], Awaitable[None]]
 
 
 class FakeServer:
     """Runs a script for each connection."""
 
-    def __init__(self, script: Script) -> None:
+    def __init__(self, script: ServerScript) -> None:
         self._script = script
-        self.connections = 0
+        self.connection_count = 0
         self.port = 0
 
     async def __aenter__(self) -> FakeServer:
-        self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
+        self._server = await asyncio.start_server(self._handle_connection, "127.0.0.1", 0)
         self.port = self._server.sockets[0].getsockname()[1]
         return self
 
     async def __aexit__(self, *exc: object) -> None:
         self._server.close()
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.connections += 1
+    async def _handle_connection(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        self.connection_count += 1
         assert await reader.readexactly(24) == frames.PREFACE
         try:
-            await self._script(FakePeer(self.connections, reader, writer))
+            await self._script(FakeServerConnection(self.connection_count, reader, writer))
         except (EOFError, ConnectionError):
             pass  # the client's end of it; what the script wanted is checked by the story
         finally:
             writer.close()
 
 
-def head(sid: int, *fields: tuple[bytes, bytes], end: bool = False) -> bytes:
+def build_headers(sid: int, *fields: tuple[bytes, bytes], end: bool = False) -> bytes:
     flags = END_HEADERS | (END_STREAM if end else 0)
-    return frames.frame(HEADERS, flags, sid, encode(fields))
+    return frames.encode_frame(HEADERS, flags, sid, encode_header_block(fields))
 
 
-OK = (b":status", b"200"), (b"content-type", b"application/grpc")
-DONE = ((b"grpc-status", b"0"),)
+OK_HEADERS = (b":status", b"200"), (b"content-type", b"application/grpc")
+OK_TRAILERS = ((b"grpc-status", b"0"),)
 
 
-def reply(sid: int, message: bytes = b"fine") -> bytes:
-    data = frames.frame(frames.DATA, 0, sid, grpc(message))
-    return head(sid, *OK) + data + head(sid, *DONE, end=True)
+def build_response(sid: int, message: bytes = b"fine") -> bytes:
+    data = frames.encode_frame(frames.DATA, 0, sid, encode_grpc_message(message))
+    return build_headers(sid, *OK_HEADERS) + data + build_headers(sid, *OK_TRAILERS, end=True)
 
 
-def against_fake(
-    script: Script,
-    story: Callable[[FakeServer, Channel], Awaitable[None]],
+def run_with_fake_server(
+    script: ServerScript,
+    scenario: Callable[[FakeServer, GrpcChannel], Awaitable[None]],
     limits: Limits = CLIENT_LIMITS,
 ) -> None:
-    async def whole() -> None:
+    async def connect_and_run() -> None:
         async with (
             FakeServer(script) as server,
-            Channel("127.0.0.1", server.port, limits=limits) as channel,
+            GrpcChannel("127.0.0.1", server.port, limits=limits) as channel,
         ):
-            await story(server, channel)
+            await scenario(server, channel)
 
-    run(whole())
+    run_async(connect_and_run())
 
 
 DATA = frames.DATA
-END = head(1, *DONE, end=True)
-REFUSAL = ((b"grpc-status", b"7"), (b"grpc-message", b"a%20b%zz"))
+TRAILERS_FRAME = build_headers(1, *OK_TRAILERS, end=True)
+ERROR_TRAILERS = ((b"grpc-status", b"7"), (b"grpc-message", b"a%20b%zz"))
 
-NOT_RIGHT = [
-    (head(1, (b":status", b"503"), end=True), 14, "unexpected HTTP status"),
-    (head(1, (b":status", b"404")), 12, "HTTP status code received from server: 404"),
-    (head(1, (b":status", b"200"), (b"content-type", b"text/html")), 2, "no grpc-status"),
-    (head(1, *OK, end=True), 2, "no grpc-status"),
-    (head(1, *OK, *DONE, end=True), 13, "received no response message"),
-    (head(1, *OK) + frames.frame(DATA, 0, 1, grpc(b"x") * 2) + END, 13, "another message"),
-    (head(1, *OK) + frames.frame(DATA, END_STREAM, 1, grpc(b"x")), 13, "without sending trailers"),
-    (head(1, *OK) + frames.frame(DATA, 0, 1, grpc(b"xyz")[:-1]) + END, 13, "unexpected EOF"),
-    (frames.frame(DATA, 0, 1, grpc(b"x")), 13, "RST_STREAM with error code: PROTOCOL_ERROR"),
-    (head(1, *OK) + head(1, *OK), 13, "PROTOCOL_ERROR"),
-    (head(1, (b":status", b"abc")), 13, "PROTOCOL_ERROR"),
-    (head(1, *OK, *[(b"x-large", b"y" * 7000)] * 2), 13, "FRAME_SIZE_ERROR"),
-    (head(1, *OK, *REFUSAL, end=True), 7, "a b%zz"),
-    (head(1, *OK, (b"grpc-status", b"x"), end=True), 2, ""),
-    (frames.rst_stream(1, ErrorCode.CANCEL), 1, "RST_STREAM with error code: CANCEL"),
-    (frames.rst_stream(1, ErrorCode.ENHANCE_YOUR_CALM), 8, "ENHANCE_YOUR_CALM"),
-    (frames.rst_stream(1, 99), 13, "error code: 99"),
-    (head(2, *OK), 14, "PROTOCOL_ERROR"),
-    (head(3, *OK), 14, "PROTOCOL_ERROR"),
-    (frames.frame(frames.PUSH_PROMISE, 4, 1, b"\0\0\0\2"), 14, "PROTOCOL_ERROR"),
+BAD_RESPONSES = [
+    (build_headers(1, (b":status", b"503"), end=True), 14, "unexpected HTTP status"),
+    (build_headers(1, (b":status", b"404")), 12, "HTTP status code received from server: 404"),
+    (build_headers(1, (b":status", b"200"), (b"content-type", b"text/html")), 2, "no grpc-status"),
+    (build_headers(1, *OK_HEADERS, end=True), 2, "no grpc-status"),
+    (build_headers(1, *OK_HEADERS, *OK_TRAILERS, end=True), 13, "received no response message"),
+    (
+        build_headers(1, *OK_HEADERS)
+        + frames.encode_frame(DATA, 0, 1, encode_grpc_message(b"x") * 2)
+        + TRAILERS_FRAME,
+        13,
+        "another message",
+    ),
+    (
+        build_headers(1, *OK_HEADERS)
+        + frames.encode_frame(DATA, END_STREAM, 1, encode_grpc_message(b"x")),
+        13,
+        "without sending trailers",
+    ),
+    (
+        build_headers(1, *OK_HEADERS)
+        + frames.encode_frame(DATA, 0, 1, encode_grpc_message(b"xyz")[:-1])
+        + TRAILERS_FRAME,
+        13,
+        "unexpected EOF",
+    ),
+    (
+        frames.encode_frame(DATA, 0, 1, encode_grpc_message(b"x")),
+        13,
+        "RST_STREAM with error code: PROTOCOL_ERROR",
+    ),
+    (build_headers(1, *OK_HEADERS) + build_headers(1, *OK_HEADERS), 13, "PROTOCOL_ERROR"),
+    (build_headers(1, (b":status", b"abc")), 13, "PROTOCOL_ERROR"),
+    (build_headers(1, *OK_HEADERS, *[(b"x-large", b"y" * 7000)] * 2), 13, "FRAME_SIZE_ERROR"),
+    (build_headers(1, *OK_HEADERS, *ERROR_TRAILERS, end=True), 7, "a b%zz"),
+    (build_headers(1, *OK_HEADERS, (b"grpc-status", b"x"), end=True), 2, ""),
+    (frames.encode_rst_stream(1, ErrorCode.CANCEL), 1, "RST_STREAM with error code: CANCEL"),
+    (frames.encode_rst_stream(1, ErrorCode.ENHANCE_YOUR_CALM), 8, "ENHANCE_YOUR_CALM"),
+    (frames.encode_rst_stream(1, 99), 13, "error code: 99"),
+    (build_headers(2, *OK_HEADERS), 14, "PROTOCOL_ERROR"),
+    (build_headers(3, *OK_HEADERS), 14, "PROTOCOL_ERROR"),
+    (frames.encode_frame(frames.PUSH_PROMISE, 4, 1, b"\0\0\0\2"), 14, "PROTOCOL_ERROR"),
     (b"HTTP/1.1 400 Bad Request\r\n\r\n", 14, "FRAME_SIZE_ERROR"),
     (b"", 14, "error reading from server: EOF"),
 ]
 
 
-@pytest.mark.parametrize(("answer", "code", "text"), NOT_RIGHT)
-def test_answers_that_are_not_right(answer: bytes, code: int, text: str) -> None:
-    async def script(server: FakePeer) -> None:
-        server.send(frames.settings({}))
-        await server.until("DATA 1 END")
-        server.send(answer)
-        if answer and code != Code.UNAVAILABLE:
-            await server.to_the_end()
+@pytest.mark.parametrize(("response", "code", "text"), BAD_RESPONSES)
+def test_bad_responses_raise_expected_status(response: bytes, code: int, text: str) -> None:
+    async def serve_connection(server: FakeServerConnection) -> None:
+        server.send(frames.encode_settings({}))
+        await server.wait_for_frame("DATA 1 END")
+        server.send(response)
+        if response and code != Code.UNAVAILABLE:
+            await server.read_until_eof()
 
-    async def story(server: FakeServer, channel: Channel) -> None:
+    async def run_scenario(server: FakeServer, channel: GrpcChannel) -> None:
         with pytest.raises(RpcError) as caught:
             await channel.unary("/t.S/Now", b"hello")
         assert caught.value.code == code
         assert text in caught.value.message
 
-    against_fake(script, story, CLIENT_LIMITS.changed(max_header_list=10_000))
+    run_with_fake_server(
+        serve_connection, run_scenario, CLIENT_LIMITS.with_overrides(max_header_list=10_000)
+    )
 
 
-def test_a_refused_call_is_tried_again() -> None:
-    async def script(server: FakePeer) -> None:
-        server.send(frames.settings({}))
-        await server.until("DATA 1 END")
-        server.send(frames.rst_stream(1, ErrorCode.REFUSED_STREAM))
-        await server.until("DATA 3 END")
-        server.send(reply(3))
-        await server.to_the_end()
+def test_refused_stream_is_retried() -> None:
+    async def serve_connection(server: FakeServerConnection) -> None:
+        server.send(frames.encode_settings({}))
+        await server.wait_for_frame("DATA 1 END")
+        server.send(frames.encode_rst_stream(1, ErrorCode.REFUSED_STREAM))
+        await server.wait_for_frame("DATA 3 END")
+        server.send(build_response(3))
+        await server.read_until_eof()
 
-    async def story(server: FakeServer, channel: Channel) -> None:
+    async def run_scenario(server: FakeServer, channel: GrpcChannel) -> None:
         assert await channel.unary("/t.S/Now", b"hello", timeout=5) == b"fine"
 
-    against_fake(script, story)
+    run_with_fake_server(serve_connection, run_scenario)
 
 
 def test_goaway_moves_new_calls_to_a_new_connection() -> None:
-    async def script(server: FakePeer) -> None:
-        server.send(frames.settings({}))
-        await server.until("DATA 1 END")
+    async def serve_connection(server: FakeServerConnection) -> None:
+        server.send(frames.encode_settings({}))
+        await server.wait_for_frame("DATA 1 END")
         if server.number == 1:
-            await server.until("DATA 3 END")
+            await server.wait_for_frame("DATA 3 END")
             # The second call was not processed, the first is still to be answered.
-            server.send(frames.goaway(1, 0, b"bye"))
+            server.send(frames.encode_goaway(1, 0, b"bye"))
             await gate.wait()
-        server.send(reply(1, b"from %d" % server.number))
-        await server.to_the_end()
+        server.send(build_response(1, b"from %d" % server.number))
+        await server.read_until_eof()
 
     gate = asyncio.Event()
 
-    async def story(server: FakeServer, channel: Channel) -> None:
+    async def run_scenario(server: FakeServer, channel: GrpcChannel) -> None:
         first = asyncio.ensure_future(channel.unary("/t.S/Now", b"1"))
         second = asyncio.ensure_future(channel.unary("/t.S/Now", b"2"))
         assert await second == b"from 2"
         gate.set()
         assert await first == b"from 1"
-        await until(lambda: len(channel.links) == 1)
+        await poll_until(lambda: len(channel.protocols) == 1)
 
-    against_fake(script, story)
+    run_with_fake_server(serve_connection, run_scenario)
 
 
-def test_a_lost_connection_fails_its_calls_and_comes_back() -> None:
-    async def script(server: FakePeer) -> None:
-        server.send(frames.settings({}))
-        await server.until("DATA 1 END")
+def test_lost_connection_fails_calls_and_channel_reconnects() -> None:
+    async def serve_connection(server: FakeServerConnection) -> None:
+        server.send(frames.encode_settings({}))
+        await server.wait_for_frame("DATA 1 END")
         if server.number > 1:
-            server.send(reply(1))
-            await server.to_the_end()
+            server.send(build_response(1))
+            await server.read_until_eof()
 
-    async def story(server: FakeServer, channel: Channel) -> None:
+    async def run_scenario(server: FakeServer, channel: GrpcChannel) -> None:
         with pytest.raises(RpcError, match="UNAVAILABLE"):
             await channel.unary("/t.S/Now", b"1")
         assert await channel.unary("/t.S/Now", b"2") == b"fine"
-        assert server.connections == 2
+        assert server.connection_count == 2
 
-    against_fake(script, story)
+    run_with_fake_server(serve_connection, run_scenario)
 
 
-@pytest.mark.parametrize("then", ["the stream is reset", "the connection is lost"])
-def test_an_answer_that_is_all_here_stays_though_nobody_has_read_it(then: str) -> None:
+@pytest.mark.parametrize("ending", ["the stream is reset", "the connection is lost"])
+def test_unread_complete_response_survives_reset_or_disconnect(ending: str) -> None:
     """More messages than are held for a reader, who is still busy sending."""
 
-    async def script(server: FakePeer) -> None:
-        server.send(frames.settings({}))
-        await server.until("DATA 1")
-        messages = [frames.frame(DATA, 0, 1, grpc(b"%d" % number)) for number in range(100)]
-        server.send(head(1, *OK), *messages, END)
-        if then == "the stream is reset":
-            server.send(frames.rst_stream(1, ErrorCode.NO_ERROR))
-        await server.to_the_end()
+    async def serve_connection(server: FakeServerConnection) -> None:
+        server.send(frames.encode_settings({}))
+        await server.wait_for_frame("DATA 1")
+        messages = [
+            frames.encode_frame(DATA, 0, 1, encode_grpc_message(b"%d" % number))
+            for number in range(100)
+        ]
+        server.send(build_headers(1, *OK_HEADERS), *messages, TRAILERS_FRAME)
+        if ending == "the stream is reset":
+            server.send(frames.encode_rst_stream(1, ErrorCode.NO_ERROR))
+        await server.read_until_eof()
 
-    async def story(server: FakeServer, channel: Channel) -> None:
-        call = await channel.stream("/t.S/Now")
-        (link,) = channel.links
+    async def run_scenario(server: FakeServer, channel: GrpcChannel) -> None:
+        call = await channel.open_stream("/t.S/Now")
+        (connection,) = channel.protocols
         sender = asyncio.ensure_future(call.send(b"x" * 1_000_000))
-        if then == "the connection is lost":
-            await until(lambda: call.rpc.peer_done)
-            link.transport.abort()
+        if ending == "the connection is lost":
+            await poll_until(lambda: call.rpc.peer_done)
+            connection.transport.abort()
         await sender
-        assert not link.core.streams
+        assert not connection.conn.streams
         await call.send(b"x" * 1_000_000)
         assert call.rpc.backlog == 0
-        assert [int(message) async for message in messages(call)] == list(range(100))
+        assert [int(message) async for message in iter_stream_messages(call)] == list(range(100))
         assert call._status == (0, "")
 
-    against_fake(script, story)
+    run_with_fake_server(serve_connection, run_scenario)
 
 
-def test_a_call_that_the_server_has_closed_is_given_up_in_silence() -> None:
+def test_abandoning_closed_stream_sends_no_reset() -> None:
     """RFC 9113 section 5.1: nothing is sent on a closed stream."""
-    seen: list[str] = []
+    received: list[str] = []
 
-    async def script(server: FakePeer) -> None:
-        server.send(frames.settings({}))
-        await server.until("DATA 1")
-        messages = [frames.frame(DATA, 0, 1, grpc(b"x"))] * 100
-        server.send(head(1, *OK), *messages, END, frames.rst_stream(1, ErrorCode.NO_ERROR))
-        await server.until("DATA 3 END")
-        seen.extend(server.seen)
-        server.send(reply(3))
-        await server.to_the_end()
+    async def serve_connection(server: FakeServerConnection) -> None:
+        server.send(frames.encode_settings({}))
+        await server.wait_for_frame("DATA 1")
+        messages = [frames.encode_frame(DATA, 0, 1, encode_grpc_message(b"x"))] * 100
+        server.send(
+            build_headers(1, *OK_HEADERS),
+            *messages,
+            TRAILERS_FRAME,
+            frames.encode_rst_stream(1, ErrorCode.NO_ERROR),
+        )
+        await server.wait_for_frame("DATA 3 END")
+        received.extend(server.received)
+        server.send(build_response(3))
+        await server.read_until_eof()
 
-    async def story(server: FakeServer, channel: Channel) -> None:
-        async with await channel.stream("/t.S/Now") as call:
+    async def run_scenario(server: FakeServer, channel: GrpcChannel) -> None:
+        async with await channel.open_stream("/t.S/Now") as call:
             await call.send(b"x")
-            (link,) = channel.links
-            await until(lambda: not link.core.streams)
+            (connection,) = channel.protocols
+            await poll_until(lambda: not connection.conn.streams)
             assert not call._status
         assert await channel.unary("/t.S/Now", b"") == b"fine"
-        assert not [line for line in seen if line.startswith("RST_STREAM")]
+        assert not [line for line in received if line.startswith("RST_STREAM")]
 
-    against_fake(script, story)
+    run_with_fake_server(serve_connection, run_scenario)
 
 
-def test_keepalive_finds_a_dead_server() -> None:
-    async def script(server: FakePeer) -> None:
-        server.send(frames.settings({}))
-        await server.until("PING")
-        await server.to_the_end()
+def test_keepalive_detects_dead_server() -> None:
+    async def serve_connection(server: FakeServerConnection) -> None:
+        server.send(frames.encode_settings({}))
+        await server.wait_for_frame("PING")
+        await server.read_until_eof()
 
-    async def story(server: FakeServer, channel: Channel) -> None:
+    async def run_scenario(server: FakeServer, channel: GrpcChannel) -> None:
         with pytest.raises(RpcError, match=r"UNAVAILABLE: .*no response to keepalive ping"):
             await channel.unary("/t.S/Now", b"")
 
-    limits = CLIENT_LIMITS.changed(keepalive_interval=0.1, keepalive_timeout=0.1)
-    against_fake(script, story, limits)
+    limits = CLIENT_LIMITS.with_overrides(keepalive_interval=0.1, keepalive_timeout=0.1)
+    run_with_fake_server(serve_connection, run_scenario, limits)
 
 
-@story
-async def test_nobody_there() -> None:
-    channel = Channel("127.0.0.1", 1)
+@async_test
+async def test_refused_connection_raises_unavailable() -> None:
+    channel = GrpcChannel("127.0.0.1", 1)
     for _ in range(2):  # the second comes within the pause, and fails at once
         with pytest.raises(RpcError, match=r"UNAVAILABLE: cannot connect to .*refused"):
             await channel.unary("/t.S/Now", b"")
@@ -515,35 +555,35 @@ async def test_nobody_there() -> None:
         await channel.unary("/t.S/Now", b"")
 
 
-@story
-async def test_a_server_that_comes_late() -> None:
-    async with serving() as site:
-        port = site.port
-    channel = Channel("127.0.0.1", port)
+@async_test
+async def test_channel_connects_once_server_starts() -> None:
+    async with run_sample_server() as sample:
+        port = sample.port
+    channel = GrpcChannel("127.0.0.1", port)
     with pytest.raises(RpcError, match="UNAVAILABLE"):
         await channel.unary("/t.S/Now", b"")
-    server = GrpcServer(Site().methods)
+    server = GrpcServer(SampleServer().methods)
     await server.listen(socket.create_server(("127.0.0.1", port)))
-    answer = b""
-    while not answer:
+    response = b""
+    while not response:
         await asyncio.sleep(0)
         with suppress(RpcError):  # until the pause is over
-            answer = await channel.unary("/t.S/Now", b"x")
-    assert answer == b"x"
+            response = await channel.unary("/t.S/Now", b"x")
+    assert response == b"x"
     await channel.close()
     server.close()
 
 
-@story
-async def test_closing_ends_what_is_open() -> None:
-    async with serving() as site:
-        channel = Channel("127.0.0.1", site.port)
+@async_test
+async def test_closing_channel_fails_open_calls() -> None:
+    async with run_sample_server() as sample:
+        channel = GrpcChannel("127.0.0.1", sample.port)
         call = asyncio.ensure_future(channel.unary("/t.S/Hold", b"x"))
-        await site.arrived.wait()
-        stream = await channel.stream("/t.S/Echo")
+        await sample.call_arrived.wait()
+        stream = await channel.open_stream("/t.S/Echo")
         await channel.close()
         with pytest.raises(RpcError, match="UNAVAILABLE"):
             await call
         with pytest.raises(RpcError, match="UNAVAILABLE"):
             await stream.recv()
-        await until(lambda: len(site.server.links) == 0)
+        await poll_until(lambda: len(sample.server.connections) == 0)

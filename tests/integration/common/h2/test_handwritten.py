@@ -8,19 +8,19 @@ from pathlib import Path
 import pytest
 
 from tests.harness.member import MemberFactory
-from tests.integration.common.h2.test_http import Http1Wire
+from tests.integration.common.h2.test_http import Http1Driver
 
-GET = b"GET /health HTTP/1.1"
-REQUESTS = {
-    "CRLF": (GET + b"\r\nHost: x\r\n\r\n", 200, 200),
-    "bare line feeds": (GET + b"\nHost: x\n\n", 200, 200),
-    "echo -e adds a line": (GET + b"\nhost: x\n\n\n", 200, 200),
-    "and after CRLF, too": (GET + b"\r\nhost: x\r\n\r\n\n", 200, 200),
-    "CRLF only in the first line": (GET + b"\r\nHost: x\n\n", 200, 200),
-    "CRLF only at the end": (GET + b"\nHost: x\r\n\r\n", 200, 200),
+GET_HEALTH = b"GET /health HTTP/1.1"
+REQUEST_CASES = {
+    "CRLF": (GET_HEALTH + b"\r\nHost: x\r\n\r\n", 200, 200),
+    "bare line feeds": (GET_HEALTH + b"\nHost: x\n\n", 200, 200),
+    "echo -e adds a line": (GET_HEALTH + b"\nhost: x\n\n\n", 200, 200),
+    "and after CRLF, too": (GET_HEALTH + b"\r\nhost: x\r\n\r\n\n", 200, 200),
+    "CRLF only in the first line": (GET_HEALTH + b"\r\nHost: x\n\n", 200, 200),
+    "CRLF only at the end": (GET_HEALTH + b"\nHost: x\r\n\r\n", 200, 200),
     "HTTP/1.0 needs no host": (b"GET /health HTTP/1.0\n\n", 200, 200),
-    "HTTP/1.1 does": (GET + b"\n\n", 400, 400),
-    "with CRLF as well": (GET + b"\r\n\r\n", 400, 400),
+    "HTTP/1.1 does": (GET_HEALTH + b"\n\n", 400, 400),
+    "with CRLF as well": (GET_HEALTH + b"\r\n\r\n", 400, 400),
     "a query": (b"GET /health?serializable=true HTTP/1.1\nHost: x\n\n", 200, 200),
     "a single check": (b"GET /livez/serializable_read HTTP/1.1\nHost: x\n\n", 200, 200),
     "readiness": (b"GET /readyz HTTP/1.1\nHost: x\n\n", 200, 200),
@@ -29,54 +29,56 @@ REQUESTS = {
     "another path": (b"GET /version HTTP/1.1\nHost: x\n\n", 400, 200),
     "a path that only begins alike": (b"GET /healthy HTTP/1.1\nHost: x\n\n", 400, 404),
     "another method": (b"POST /health HTTP/1.1\nHost: x\n\n", 400, 405),
-    "a body": (GET + b"\nHost: x\nContent-Length: 3\n\nabc", 400, 200),
-    "an empty body": (GET + b"\nHost: x\nContent-Length : 0\n\n", 400, 400),
-    "chunks": (GET + b"\nHost: x\nTransfer-Encoding: chunked\n\n0\n\n", 400, 200),
-    "a folded line": (GET + b"\nHost: x\nA: b\n c\n\n", 400, 200),
-    "a carriage return alone": (GET + b"\nHost: x\rA: b\n\n", 400, 400),
-    "a long head": (GET + b"\nHost: x\nA: " + b"b" * 5000 + b"\n\n", 400, 200),
+    "a body": (GET_HEALTH + b"\nHost: x\nContent-Length: 3\n\nabc", 400, 200),
+    "an empty body": (GET_HEALTH + b"\nHost: x\nContent-Length : 0\n\n", 400, 400),
+    "chunks": (GET_HEALTH + b"\nHost: x\nTransfer-Encoding: chunked\n\n0\n\n", 400, 200),
+    "a folded line": (GET_HEALTH + b"\nHost: x\nA: b\n c\n\n", 400, 200),
+    "a carriage return alone": (GET_HEALTH + b"\nHost: x\rA: b\n\n", 400, 400),
+    "a long head": (GET_HEALTH + b"\nHost: x\nA: " + b"b" * 5000 + b"\n\n", 400, 200),
 }
 
 
-@pytest.mark.parametrize("what", REQUESTS)
-@pytest.mark.parametrize("size", [1, 30, 10_000])
-def test_what_is_taken(what: str, size: int) -> None:
-    raw, status, _ = REQUESTS[what]
-    wire = Http1Wire()
-    answer = "".join(wire.send(raw[at : at + size]) for at in range(0, len(raw), size))
-    assert answer.startswith(f"HTTP/1.1 {status} ")
-    assert len(wire.requests) == (status == 200)
+@pytest.mark.parametrize("case", REQUEST_CASES)
+@pytest.mark.parametrize("read_size", [1, 30, 10_000])
+def test_bare_lf_is_accepted_only_in_simple_health_checks(case: str, read_size: int) -> None:
+    raw, status, _ = REQUEST_CASES[case]
+    driver = Http1Driver()
+    response = "".join(
+        driver.send(raw[offset : offset + read_size]) for offset in range(0, len(raw), read_size)
+    )
+    assert response.startswith(f"HTTP/1.1 {status} ")
+    assert len(driver.requests) == (status == 200)
 
 
-def test_nothing_after_a_handwritten_request_is_taken() -> None:
-    wire = Http1Wire()
-    late = b"GET /late HTTP/1.1\r\nHost: x\r\n\r\n"
-    answer = wire.send(GET + b"\nHost: x\n\n" + late)
-    assert "\r\nconnection: close\r\n" in answer
-    assert wire.conn.closed
-    assert wire.send(late) == ""
-    assert [request.path for request in wire.requests] == ["/health"]
+def test_connection_closes_after_bare_lf_request() -> None:
+    driver = Http1Driver()
+    next_request = b"GET /late HTTP/1.1\r\nHost: x\r\n\r\n"
+    response = driver.send(GET_HEALTH + b"\nHost: x\n\n" + next_request)
+    assert "\r\nconnection: close\r\n" in response
+    assert driver.conn.closed
+    assert driver.send(next_request) == ""
+    assert [request.path for request in driver.requests] == ["/health"]
 
 
-def test_only_the_first_request_of_a_connection_may_be_handwritten() -> None:
-    wire = Http1Wire()
-    assert wire.send(GET + b"\r\nHost: x\r\n\r\n").startswith("HTTP/1.1 200 ")
-    assert wire.send(GET + b"\nHost: x\n\n").startswith("HTTP/1.1 400 ")
+def test_bare_lf_is_accepted_only_in_first_request() -> None:
+    driver = Http1Driver()
+    assert driver.send(GET_HEALTH + b"\r\nHost: x\r\n\r\n").startswith("HTTP/1.1 200 ")
+    assert driver.send(GET_HEALTH + b"\nHost: x\n\n").startswith("HTTP/1.1 400 ")
 
 
-def test_a_client_that_closes_its_sending_side_is_answered() -> None:
+def test_half_closed_client_gets_response() -> None:
     """As ``nc`` does at the end of its input, while the health is still being found out."""
-    wire = Http1Wire()
-    wire.conn.receive(b"GET /health HTTP/1.0\n\n", wire.now)
-    assert wire.conn.finish()
-    assert wire.flush().startswith("HTTP/1.1 200 ")
+    driver = Http1Driver()
+    driver.conn.receive(b"GET /health HTTP/1.0\n\n", driver.now)
+    assert driver.conn.on_eof()
+    assert driver.flush().startswith("HTTP/1.1 200 ")
 
 
-def test_what_etcd_takes(members: MemberFactory, new_etcd: Path) -> None:
-    member = members(new_etcd).start()
-    found = {}
-    for what, (raw, _, _) in REQUESTS.items():
+def test_etcd_returns_expected_statuses(members: MemberFactory, etcd37_binary: Path) -> None:
+    member = members(etcd37_binary).start()
+    statuses = {}
+    for case, (raw, _, _) in REQUEST_CASES.items():
         with socket.create_connection(("127.0.0.1", member.client_port), 10) as sock:
             sock.sendall(raw)
-            found[what] = int(sock.recv(4096).split()[1])
-    assert found == {what: status for what, (_, _, status) in REQUESTS.items()}
+            statuses[case] = int(sock.recv(4096).split()[1])
+    assert statuses == {case: status for case, (_, _, status) in REQUEST_CASES.items()}

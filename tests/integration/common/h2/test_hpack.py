@@ -7,13 +7,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.common.h2.core.frames import ConnectionFault, ErrorCode
-from kvorum.common.h2.core.hpack import FIRST_DYNAMIC, HpackDecoder
+from kvorum.common.h2.core.frames import ErrorCode, Http2ConnectionError
+from kvorum.common.h2.core.hpack import FIRST_DYNAMIC_INDEX, HpackDecoder
 
-LIMIT = 65536
+MAX_HEADER_LIST_BYTES = 65536
 
 
-FIELDS = st.lists(
+HEADER_FIELDS = st.lists(
     st.tuples(
         st.sampled_from([b":path", b"te", b"x-a", b"x-b", b"grpc-timeout", b"user-agent"])
         | st.binary(min_size=1, max_size=20),
@@ -22,38 +22,40 @@ FIELDS = st.lists(
     ),
     max_size=12,
 )
-SIZES = st.none() | st.integers(0, 4096)
+TABLE_SIZES = st.none() | st.integers(0, 4096)
 
 
-@given(st.lists(st.tuples(FIELDS, SIZES, st.booleans()), max_size=8))
-def test_decodes_what_the_library_encodes(blocks: list[tuple[list, int | None, bool]]) -> None:  # type: ignore[type-arg]
-    encoder, ours, theirs = hpack.Encoder(), HpackDecoder(), hpack.Decoder()
+@given(st.lists(st.tuples(HEADER_FIELDS, TABLE_SIZES, st.booleans()), max_size=8))
+def test_decoder_reads_blocks_encoded_by_library(
+    blocks: list[tuple[list, int | None, bool]],
+) -> None:  # type: ignore[type-arg]
+    encoder, decoder, library_decoder = hpack.Encoder(), HpackDecoder(), hpack.Decoder()
     for fields, size, huffman in blocks:
         if size is not None:
             encoder.header_table_size = size
         block = encoder.encode(fields, huffman=huffman)
-        before = ours.generation
-        expected = [tuple(one) for one in theirs.decode(block, raw=True)]
-        assert ours.decode(block, LIMIT) == expected
-        if ours.generation == before:
-            assert ours.decode(block, LIMIT) == expected
+        generation = decoder.generation
+        expected = [tuple(field) for field in library_decoder.decode(block, raw=True)]
+        assert decoder.decode(block, MAX_HEADER_LIST_BYTES) == expected
+        if decoder.generation == generation:
+            assert decoder.decode(block, MAX_HEADER_LIST_BYTES) == expected
 
 
 @given(st.binary(max_size=80))
-def test_decodes_or_refuses_like_the_library(block: bytes) -> None:
-    theirs = hpack.Decoder()
+def test_decoder_agrees_with_library_on_random_input(block: bytes) -> None:
+    library_decoder = hpack.Decoder()
     try:
-        expected = [tuple(one) for one in theirs.decode(block, raw=True)]
+        expected = [tuple(field) for field in library_decoder.decode(block, raw=True)]
     except hpack.HPACKError:
-        with pytest.raises(ConnectionFault) as caught:
-            HpackDecoder().decode(block, LIMIT)
+        with pytest.raises(Http2ConnectionError) as caught:
+            HpackDecoder().decode(block, MAX_HEADER_LIST_BYTES)
         assert caught.value.code is ErrorCode.COMPRESSION_ERROR
     else:
-        assert HpackDecoder().decode(block, LIMIT) == expected
+        assert HpackDecoder().decode(block, MAX_HEADER_LIST_BYTES) == expected
 
 
 @pytest.mark.parametrize(
-    ("block", "why"),
+    ("block", "reason"),
     [
         ("80", "index 0"),
         ("be", "index beyond both tables"),
@@ -69,32 +71,35 @@ def test_decodes_or_refuses_like_the_library(block: bytes) -> None:
         ("418118", "Huffman padding of zeros"),
     ],
 )
-def test_breaches_are_compression_errors(block: str, why: str) -> None:
-    with pytest.raises(ConnectionFault) as caught:
-        HpackDecoder().decode(bytes.fromhex(block), LIMIT)
-    assert caught.value.code is ErrorCode.COMPRESSION_ERROR, why
+def test_invalid_blocks_are_compression_errors(block: str, reason: str) -> None:
+    with pytest.raises(Http2ConnectionError) as caught:
+        HpackDecoder().decode(bytes.fromhex(block), MAX_HEADER_LIST_BYTES)
+    assert caught.value.code is ErrorCode.COMPRESSION_ERROR, reason
 
 
-def test_a_list_too_large_is_refused_but_its_table_changes_are_kept() -> None:
+def test_oversized_header_list_is_rejected_but_table_stays_in_sync() -> None:
     encoder, decoder = hpack.Encoder(), HpackDecoder()
     bomb = encoder.encode([("x-big", "v" * 3000)], huffman=False)
-    assert decoder.decode(bomb, LIMIT) is not None
+    assert decoder.decode(bomb, MAX_HEADER_LIST_BYTES) is not None
     # One byte for each of 100 fields of 3 kB.
-    assert decoder.decode(bytes((0x80 | FIRST_DYNAMIC,)) * 100, LIMIT) is None
-    after = encoder.encode([("x-next", "1"), ("x-big", "v" * 3000)])
-    assert decoder.decode(after, LIMIT) == [(b"x-next", b"1"), (b"x-big", b"v" * 3000)]
+    assert decoder.decode(bytes((0x80 | FIRST_DYNAMIC_INDEX,)) * 100, MAX_HEADER_LIST_BYTES) is None
+    next_block = encoder.encode([("x-next", "1"), ("x-big", "v" * 3000)])
+    assert decoder.decode(next_block, MAX_HEADER_LIST_BYTES) == [
+        (b"x-next", b"1"),
+        (b"x-big", b"v" * 3000),
+    ]
 
 
-def test_the_generation_tells_when_blocks_may_mean_something_else() -> None:
+def test_generation_increases_when_dynamic_table_changes() -> None:
     encoder, decoder = hpack.Encoder(), HpackDecoder()
     first = encoder.encode([("x-a", "1")])
-    decoder.decode(first, LIMIT)
+    decoder.decode(first, MAX_HEADER_LIST_BYTES)
     assert decoder.generation == 1
-    again = encoder.encode([("x-a", "1")])
-    decoder.decode(again, LIMIT)
+    indexed_block = encoder.encode([("x-a", "1")])
+    decoder.decode(indexed_block, MAX_HEADER_LIST_BYTES)
     assert decoder.generation == 1
     encoder.header_table_size = 0
-    decoder.decode(encoder.encode([]), LIMIT)
+    decoder.decode(encoder.encode([]), MAX_HEADER_LIST_BYTES)
     assert decoder.generation == 2
-    with pytest.raises(ConnectionFault):
-        decoder.decode(again, LIMIT)
+    with pytest.raises(Http2ConnectionError):
+        decoder.decode(indexed_block, MAX_HEADER_LIST_BYTES)

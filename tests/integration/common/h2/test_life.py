@@ -5,121 +5,126 @@ from __future__ import annotations
 from kvorum.common.h2.core import frames
 from kvorum.common.h2.core.frames import SettingsParameter
 from kvorum.common.h2.core.limits import Limits
-from tests.integration.common.h2.h2wire import Wire, answer, failure
+from tests.integration.common.h2.h2wire import Http2Driver, expected_error, expected_response
 
-NOW, HOLD, STREAM = "/t.S/Now", "/t.S/Hold", "/t.S/Stream"
+NOW_PATH, HOLD_PATH, STREAM_PATH = "/t.S/Now", "/t.S/Hold", "/t.S/Stream"
 
 
-PING = frames.ping(b"12345678")
+PING = frames.encode_ping(b"12345678")
 PONG = "PING 0 ACK 3132333435363738"
 
 
-def test_pings_are_answered() -> None:
-    wire = Wire()
-    assert wire.send(PING) == [PONG]
+def test_pings_are_acknowledged() -> None:
+    driver = Http2Driver()
+    assert driver.send(PING) == [PONG]
 
 
-def test_pings_without_a_call_are_strikes() -> None:
+def test_repeated_pings_without_calls_close_connection() -> None:
     """grpc-go: without a call even one in a minute is too many; the third strike is out."""
-    wire = Wire()
+    driver = Http2Driver()
     for _ in range(3):
-        assert wire.send(PING) == [PONG]
-        wire.now += 60
-    assert wire.send(PING) == [PONG, "GOAWAY 0 last=0 ENHANCE_YOUR_CALM too_many_pings"]
-    assert wire.conn.closed
+        assert driver.send(PING) == [PONG]
+        driver.now += 60
+    assert driver.send(PING) == [PONG, "GOAWAY 0 last=0 ENHANCE_YOUR_CALM too_many_pings"]
+    assert driver.conn.closed
 
 
-def test_pings_during_a_call_may_come_every_five_seconds() -> None:
-    wire = Wire()
-    wire.send(wire.head(1, STREAM))
+def test_pings_during_call_are_allowed_every_five_seconds() -> None:
+    driver = Http2Driver()
+    driver.send(driver.build_headers(1, STREAM_PATH))
     for _ in range(20):
-        assert wire.send(PING) == [PONG]
-        wire.now += 5.1
-    wire.now -= 5.1
+        assert driver.send(PING) == [PONG]
+        driver.now += 5.1
+    driver.now -= 5.1
     for _ in range(2):
-        wire.now += 1
-        assert wire.send(PING) == [PONG]
-    wire.now += 1
-    assert wire.send(PING)[-1] == "GOAWAY 0 last=1 ENHANCE_YOUR_CALM too_many_pings"
+        driver.now += 1
+        assert driver.send(PING) == [PONG]
+    driver.now += 1
+    assert driver.send(PING)[-1] == "GOAWAY 0 last=1 ENHANCE_YOUR_CALM too_many_pings"
 
 
-def test_answers_forgive_strikes() -> None:
+def test_responses_reset_ping_strikes() -> None:
     """Clients measure bandwidth with a ping for each burst of data; that is no abuse."""
-    wire = Wire()
+    driver = Http2Driver()
     for sid in range(1, 2001, 2):
-        assert wire.send(wire.request(sid) + PING) == [*answer(sid, b"hello"), PONG]
+        assert driver.send(driver.build_request(sid) + PING) == [
+            *expected_response(sid, b"hello"),
+            PONG,
+        ]
     for sid in range(2001, 2021, 2):
-        assert wire.send(wire.head(sid, "/t.S/Nope", end=True) + PING)[-1] == PONG
+        assert driver.send(driver.build_headers(sid, "/t.S/Nope", end=True) + PING)[-1] == PONG
 
 
 def test_pings_without_calls_can_be_permitted() -> None:
-    wire = Wire(limits=Limits(permit_without_stream=True))
+    driver = Http2Driver(limits=Limits(permit_without_stream=True))
     for _ in range(20):
-        assert wire.send(PING) == [PONG]
-        wire.now += 5.1
+        assert driver.send(PING) == [PONG]
+        driver.now += 5.1
 
 
-def test_the_server_pings_a_silent_client_and_then_cuts_it() -> None:
-    wire = Wire(limits=Limits(keepalive_interval=60.0, keepalive_timeout=20.0))
-    wire.tick(30)
-    wire.send(wire.request(1))
-    assert wire.tick(59) == []
-    lines = wire.tick(1.5)
+def test_server_pings_and_then_disconnects_silent_client() -> None:
+    driver = Http2Driver(limits=Limits(keepalive_interval=60.0, keepalive_timeout=20.0))
+    driver.advance_clock(30)
+    driver.send(driver.build_request(1))
+    assert driver.advance_clock(59) == []
+    lines = driver.advance_clock(1.5)
     assert lines == [f"PING 0 {b'kvorum'.hex()}006b"]
-    wire.send(frames.ping(b"kvorum\0k", ack=True))
-    assert wire.tick(59) == []
-    assert len(wire.tick(1.5)) == 1
-    assert wire.tick(19) == []
-    assert wire.tick(2) == ["GOAWAY 0 last=1 SETTINGS_TIMEOUT no response to keepalive ping"]
-    assert wire.conn.closed
+    driver.send(frames.encode_ping(b"kvorum\0k", ack=True))
+    assert driver.advance_clock(59) == []
+    assert len(driver.advance_clock(1.5)) == 1
+    assert driver.advance_clock(19) == []
+    assert driver.advance_clock(2) == [
+        "GOAWAY 0 last=1 SETTINGS_TIMEOUT no response to keepalive ping"
+    ]
+    assert driver.conn.closed
 
 
 def test_draining_lets_calls_finish() -> None:
-    wire = Wire()
-    wire.send(wire.request(1, path=HOLD))
-    wire.conn.drain(wire.now)
-    wire.conn.drain(wire.now)
-    lines = wire.flush()
+    driver = Http2Driver()
+    driver.send(driver.build_request(1, path=HOLD_PATH))
+    driver.conn.drain(driver.now)
+    driver.conn.drain(driver.now)
+    lines = driver.flush()
     assert lines[0] == "GOAWAY 0 last=2147483647 NO_ERROR"
     assert lines[1].startswith("PING 0 ")
     assert len(lines) == 2
     # A call that crossed with it is still served.
-    assert wire.send(wire.request(3)) == answer(3, b"hello")
-    pong = frames.ping(bytes.fromhex(lines[1].split()[-1]), ack=True)
-    assert wire.send(pong) == ["GOAWAY 0 last=3 NO_ERROR"]
-    assert wire.send(wire.request(5)) == ["RST_STREAM 5 REFUSED_STREAM"]
-    assert not wire.conn.closed
-    wire.calls[0].reply(b"done")
-    assert wire.flush() == answer(1, b"done")
-    assert wire.conn.closed
+    assert driver.send(driver.build_request(3)) == expected_response(3, b"hello")
+    pong = frames.encode_ping(bytes.fromhex(lines[1].split()[-1]), ack=True)
+    assert driver.send(pong) == ["GOAWAY 0 last=3 NO_ERROR"]
+    assert driver.send(driver.build_request(5)) == ["RST_STREAM 5 REFUSED_STREAM"]
+    assert not driver.conn.closed
+    driver.calls[0].reply(b"done")
+    assert driver.flush() == expected_response(1, b"done")
+    assert driver.conn.closed
 
 
-def test_draining_does_not_wait_for_a_deaf_client() -> None:
-    wire = Wire()
-    wire.send(wire.request(1, path=HOLD))
-    wire.conn.drain(wire.now)
-    wire.flush()
-    assert wire.tick(4.9) == []
-    assert wire.tick(0.2) == ["GOAWAY 0 last=1 NO_ERROR"]
+def test_drain_does_not_wait_for_unresponsive_client() -> None:
+    driver = Http2Driver()
+    driver.send(driver.build_request(1, path=HOLD_PATH))
+    driver.conn.drain(driver.now)
+    driver.flush()
+    assert driver.advance_clock(4.9) == []
+    assert driver.advance_clock(0.2) == ["GOAWAY 0 last=1 NO_ERROR"]
 
 
-def test_an_idle_connection_is_drained_at_once() -> None:
-    wire = Wire(greet=False)
-    wire.conn.drain(wire.now)
-    assert wire.flush()[-1] == "GOAWAY 0 last=0 NO_ERROR"
-    assert wire.conn.closed
+def test_idle_connection_is_drained_immediately() -> None:
+    driver = Http2Driver(handshake=False)
+    driver.conn.drain(driver.now)
+    assert driver.flush()[-1] == "GOAWAY 0 last=0 NO_ERROR"
+    assert driver.conn.closed
 
 
-def test_a_status_larger_than_the_client_takes_resets_the_stream() -> None:
-    wire = Wire()
-    wire.send(frames.settings({SettingsParameter.MAX_HEADER_LIST_SIZE: 100}))
-    wire.send(wire.request(1, path=HOLD))
-    wire.calls[0].fail(3, "x" * 200)
-    assert wire.flush() == ["RST_STREAM 1 INTERNAL_ERROR"]
+def test_status_exceeding_client_header_limit_resets_stream() -> None:
+    driver = Http2Driver()
+    driver.send(frames.encode_settings({SettingsParameter.MAX_HEADER_LIST_SIZE: 100}))
+    driver.send(driver.build_request(1, path=HOLD_PATH))
+    driver.calls[0].fail(3, "x" * 200)
+    assert driver.flush() == ["RST_STREAM 1 INTERNAL_ERROR"]
 
 
-def test_a_long_status_continues_in_more_frames() -> None:
-    wire = Wire()
-    wire.send(wire.request(1, path=HOLD))
-    wire.calls[0].fail(3, "x" * 40_000)
-    assert wire.flush() == [failure(1, 3, "x" * 40_000)]
+def test_long_status_uses_continuation_frames() -> None:
+    driver = Http2Driver()
+    driver.send(driver.build_request(1, path=HOLD_PATH))
+    driver.calls[0].fail(3, "x" * 40_000)
+    assert driver.flush() == [expected_error(1, 3, "x" * 40_000)]

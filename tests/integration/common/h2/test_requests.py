@@ -9,64 +9,69 @@ import pytest
 
 from kvorum.common.h2.core import frames
 from kvorum.common.h2.core.limits import Limits
-from tests.integration.common.h2.h2wire import Wire, answer, failure, grpc
+from tests.integration.common.h2.h2wire import (
+    Http2Driver,
+    encode_grpc_message,
+    expected_error,
+    expected_response,
+)
 
-NOW, HOLD, STREAM = "/t.S/Now", "/t.S/Hold", "/t.S/Stream"
+NOW_PATH, HOLD_PATH, STREAM_PATH = "/t.S/Now", "/t.S/Hold", "/t.S/Stream"
 
 
 @pytest.mark.parametrize(
-    ("path", "more", "expected"),
+    ("path", "extra_headers", "expected"),
     [
-        ("/t.S/Nope", [], failure(1, 12, "unknown method Nope for service t.S")),
-        ("/x.Y/Z", [], failure(1, 12, "unknown service x.Y")),
-        ("/a/b/c", [], failure(1, 12, "unknown service a/b")),
-        ("/t.S", [], failure(1, 12, 'malformed method name: "/t.S"')),
-        ("t.S/Now", [], failure(1, 12, 'malformed method name: "t.S/Now"')),
-        (NOW, [("grpc-timeout", "0n")], failure(1, 4, "context deadline exceeded")),
+        ("/t.S/Nope", [], expected_error(1, 12, "unknown method Nope for service t.S")),
+        ("/x.Y/Z", [], expected_error(1, 12, "unknown service x.Y")),
+        ("/a/b/c", [], expected_error(1, 12, "unknown service a/b")),
+        ("/t.S", [], expected_error(1, 12, 'malformed method name: "/t.S"')),
+        ("t.S/Now", [], expected_error(1, 12, 'malformed method name: "t.S/Now"')),
+        (NOW_PATH, [("grpc-timeout", "0n")], expected_error(1, 4, "context deadline exceeded")),
         (
-            NOW,
+            NOW_PATH,
             [("grpc-timeout", "S")],
-            failure(
+            expected_error(
                 1,
                 13,
                 'malformed grpc-timeout: transport: timeout string is too short: "S"',
-                http=400,
+                http_status=400,
             ),
         ),
         (
-            NOW,
+            NOW_PATH,
             [("grpc-timeout", "123456789S")],
-            failure(
+            expected_error(
                 1,
                 13,
                 'malformed grpc-timeout: transport: timeout string is too long: "123456789S"',
-                http=400,
+                http_status=400,
             ),
         ),
         (
-            NOW,
+            NOW_PATH,
             [("grpc-timeout", "1x")],
-            failure(
+            expected_error(
                 1,
                 13,
                 'malformed grpc-timeout: transport: timeout unit is not recognized: "1x"',
-                http=400,
+                http_status=400,
             ),
         ),
         (
-            NOW,
+            NOW_PATH,
             [("grpc-timeout", "-1S")],
-            failure(
+            expected_error(
                 1,
                 13,
                 'malformed grpc-timeout: strconv.ParseUint: parsing "-1": invalid syntax',
-                http=400,
+                http_status=400,
             ),
         ),
         (
-            NOW,
+            NOW_PATH,
             [("grpc-encoding", "snappy")],
-            failure(
+            expected_error(
                 1,
                 12,
                 'grpc: Decompressor is not installed for grpc-encoding "snappy"',
@@ -75,46 +80,55 @@ NOW, HOLD, STREAM = "/t.S/Now", "/t.S/Hold", "/t.S/Stream"
         ),
     ],
 )
-def test_refusals_from_the_head(path: str, more: list[tuple[str, str]], expected: str) -> None:
-    wire = Wire()
-    assert wire.send(wire.head(1, path, *more, end=True)) == [expected]
-    assert not wire.conn.streams
+def test_invalid_headers_are_rejected(
+    path: str, extra_headers: list[tuple[str, str]], expected: str
+) -> None:
+    driver = Http2Driver()
+    assert driver.send(driver.build_headers(1, path, *extra_headers, end=True)) == [expected]
+    assert not driver.conn.streams
     # The same while the body is still to come, on a second stream with the remembered head.
-    third = expected.replace("HEADERS 1", "HEADERS 3")
-    assert wire.send(wire.head(3, path, *more)) == [third, "RST_STREAM 3 NO_ERROR"]
+    second_error = expected.replace("HEADERS 1", "HEADERS 3")
+    assert driver.send(driver.build_headers(3, path, *extra_headers)) == [
+        second_error,
+        "RST_STREAM 3 NO_ERROR",
+    ]
 
 
-def head_with(wire: Wire, **changed: str) -> bytes:
+def build_headers_with_overrides(driver: Http2Driver, **overrides: str) -> bytes:
     fields = [
-        (name, changed.pop(name.strip(":").replace("-", "_"), value))
+        (name, overrides.pop(name.strip(":").replace("-", "_"), value))
         for name, value in [
             (":method", "POST"),
             (":scheme", "http"),
-            (":path", NOW),
+            (":path", NOW_PATH),
             ("content-type", "application/grpc"),
         ]
     ]
-    return frames.frame(frames.HEADERS, 5, 1, wire.encoder.encode(fields))
+    return frames.encode_frame(frames.HEADERS, 5, 1, driver.encoder.encode(fields))
 
 
-def test_only_post() -> None:
-    wire = Wire()
+def test_non_post_method_is_rejected() -> None:
+    driver = Http2Driver()
     text = 'Received a HEADERS frame with :method "GET" which should be POST'
-    assert wire.send(head_with(wire, method="GET")) == [failure(1, 13, text, http=405)]
+    assert driver.send(build_headers_with_overrides(driver, method="GET")) == [
+        expected_error(1, 13, text, http_status=405)
+    ]
 
 
-@pytest.mark.parametrize("kind", ["application/json", "application/grpcx", ""])
-def test_only_grpc(kind: str) -> None:
-    wire = Wire()
-    text = f'invalid gRPC request content-type "{kind}"'
-    assert wire.send(head_with(wire, content_type=kind)) == [failure(1, 3, text, http=415)]
+@pytest.mark.parametrize("content_type", ["application/json", "application/grpcx", ""])
+def test_non_grpc_content_type_is_rejected(content_type: str) -> None:
+    driver = Http2Driver()
+    text = f'invalid gRPC request content-type "{content_type}"'
+    assert driver.send(build_headers_with_overrides(driver, content_type=content_type)) == [
+        expected_error(1, 3, text, http_status=415)
+    ]
 
 
-@pytest.mark.parametrize("kind", ["application/grpc+proto", "application/grpc;x"])
-def test_subtypes_are_grpc(kind: str) -> None:
-    wire = Wire()
-    lines = wire.send(head_with(wire, content_type=kind))
-    assert lines == [failure(1, 13, "cardinality violation: received no request message")]
+@pytest.mark.parametrize("content_type", ["application/grpc+proto", "application/grpc;x"])
+def test_grpc_content_subtypes_are_accepted(content_type: str) -> None:
+    driver = Http2Driver()
+    lines = driver.send(build_headers_with_overrides(driver, content_type=content_type))
+    assert lines == [expected_error(1, 13, "cardinality violation: received no request message")]
 
 
 # --- messages ------------------------------------------------------------------------------------
@@ -125,18 +139,18 @@ def test_subtypes_are_grpc(kind: str) -> None:
     [
         (b"", 13, "cardinality violation: received no request message"),
         (
-            grpc(b"a") + grpc(b"b"),
+            encode_grpc_message(b"a") + encode_grpc_message(b"b"),
             13,
             "cardinality violation: received multiple request messages",
         ),
-        (grpc(b"abc")[:-1], 13, "unexpected EOF"),
+        (encode_grpc_message(b"abc")[:-1], 13, "unexpected EOF"),
         (b"\0\0", 13, "unexpected EOF"),
         (
-            grpc(b"a", 1),
+            encode_grpc_message(b"a", 1),
             13,
             "grpc: compressed flag set with identity or empty encoding",
         ),
-        (grpc(b"a", 2), 13, "grpc: received unexpected payload format 2"),
+        (encode_grpc_message(b"a", 2), 13, "grpc: received unexpected payload format 2"),
         (
             b"\0\xff\xff\xff\xff",
             8,
@@ -145,62 +159,70 @@ def test_subtypes_are_grpc(kind: str) -> None:
     ],
 )
 @pytest.mark.parametrize("split", [False, True])
-def test_bad_unary_requests(body: bytes, code: int, text: str, split: bool) -> None:
-    wire = Wire()
-    lines = wire.send(wire.head(1))
-    at = len(body) // 2 if split else len(body)
-    lines += wire.send(wire.data(1, body[:at], end=not split))
+def test_invalid_unary_body_is_rejected(body: bytes, code: int, text: str, split: bool) -> None:
+    driver = Http2Driver()
+    lines = driver.send(driver.build_headers(1))
+    offset = len(body) // 2 if split else len(body)
+    lines += driver.send(driver.build_data(1, body[:offset], end=not split))
     if split:
-        lines += wire.send(wire.data(1, body[at:], end=True))
-    assert [line for line in lines if not line.startswith("RST")] == [failure(1, code, text)]
-    assert wire.conn.recv_backlog == 0
+        lines += driver.send(driver.build_data(1, body[offset:], end=True))
+    assert [line for line in lines if not line.startswith("RST")] == [expected_error(1, code, text)]
+    assert driver.conn.recv_backlog == 0
 
 
-def test_the_size_limit_is_exact() -> None:
-    wire = Wire(limits=Limits(max_receive_message=100))
-    assert wire.send(wire.request(1, b"x" * 100)) == answer(1, b"x" * 100)
+def test_message_size_limit_is_exact() -> None:
+    driver = Http2Driver(limits=Limits(max_receive_message=100))
+    assert driver.send(driver.build_request(1, b"x" * 100)) == expected_response(1, b"x" * 100)
     text = "grpc: received message larger than max (101 vs. 100)"
-    assert wire.send(wire.request(3, b"x" * 101)) == [failure(3, 8, text)]
+    assert driver.send(driver.build_request(3, b"x" * 101)) == [expected_error(3, 8, text)]
 
 
-def test_a_message_larger_than_the_window() -> None:
+def test_message_can_be_larger_than_stream_window() -> None:
     """Credit is given as the message comes, so that it can come at all."""
-    wire = Wire(limits=Limits(stream_window=65535))
+    driver = Http2Driver(limits=Limits(stream_window=65535))
     message = b"x" * 200_000
-    body = grpc(message)
-    lines = wire.send(wire.head(1, HOLD))
+    body = encode_grpc_message(message)
+    lines = driver.send(driver.build_headers(1, HOLD_PATH))
     window = 65535
-    for at in range(0, len(body), 16384):
-        piece = body[at : at + 16384]
-        window -= len(piece)
+    for offset in range(0, len(body), 16384):
+        chunk = body[offset : offset + 16384]
+        window -= len(chunk)
         assert window >= 0
-        got = wire.send(wire.data(1, piece, end=at + 16384 >= len(body)))
-        window += sum(int(line.split("+")[1]) for line in got if line.startswith("WINDOW_UPDATE 1"))
-        lines += got
-    assert len(wire.calls) == 1
+        output = driver.send(driver.build_data(1, chunk, end=offset + 16384 >= len(body)))
+        window += sum(
+            int(line.split("+")[1]) for line in output if line.startswith("WINDOW_UPDATE 1")
+        )
+        lines += output
+    assert len(driver.calls) == 1
 
 
-GZIP = ("grpc-encoding", "gzip")
+GZIP_HEADER = ("grpc-encoding", "gzip")
 
 
-def test_gzip() -> None:
-    wire = Wire()
-    packed = gzip.compress(b"hello" * 1000)
-    body = wire.data(1, grpc(packed, 1), end=True)
-    assert wire.send(wire.head(1, NOW, GZIP) + body) == answer(1, b"hello" * 1000)
-    two = gzip.compress(b"one ") + gzip.compress(b"two")
-    assert wire.send(wire.head(3, NOW, GZIP) + wire.data(3, grpc(two, 1), end=True)) == answer(
-        3, b"one two"
+def test_gzip_messages_are_decompressed() -> None:
+    driver = Http2Driver()
+    compressed = gzip.compress(b"hello" * 1000)
+    body = driver.build_data(1, encode_grpc_message(compressed, 1), end=True)
+    assert driver.send(driver.build_headers(1, NOW_PATH, GZIP_HEADER) + body) == expected_response(
+        1, b"hello" * 1000
     )
-    plain = wire.head(5, NOW, GZIP) + wire.data(5, grpc(b"not packed"), end=True)
-    assert wire.send(plain) == answer(5, b"not packed")
-    assert wire.send(
-        wire.head(7, NOW, GZIP) + wire.data(7, grpc(gzip.compress(b""), 1), end=True)
-    ) == answer(7, b"")
+    two_members = gzip.compress(b"one ") + gzip.compress(b"two")
+    assert driver.send(
+        driver.build_headers(3, NOW_PATH, GZIP_HEADER)
+        + driver.build_data(3, encode_grpc_message(two_members, 1), end=True)
+    ) == expected_response(3, b"one two")
+    uncompressed = driver.build_headers(5, NOW_PATH, GZIP_HEADER) + driver.build_data(
+        5, encode_grpc_message(b"not packed"), end=True
+    )
+    assert driver.send(uncompressed) == expected_response(5, b"not packed")
+    assert driver.send(
+        driver.build_headers(7, NOW_PATH, GZIP_HEADER)
+        + driver.build_data(7, encode_grpc_message(gzip.compress(b""), 1), end=True)
+    ) == expected_response(7, b"")
 
 
 @pytest.mark.parametrize(
-    ("packed", "code", "text"),
+    ("compressed", "code", "text"),
     [
         (
             gzip.compress(b"x" * 1_000_000, mtime=0),
@@ -214,13 +236,13 @@ def test_gzip() -> None:
         (gzip.compress(b"x" * 600, mtime=0) * 2, 8, "larger than max 1000"),
     ],
 )
-def test_bad_gzip(packed: bytes, code: int, text: str) -> None:
-    wire = Wire(limits=Limits(max_receive_message=1000))
-    if len(packed) > 1000:
-        wire = Wire(limits=Limits(max_receive_message=len(packed)))
-        text = text.replace("1000", str(len(packed)))
-    body = wire.data(1, grpc(packed, 1), end=True)
-    lines = wire.send(wire.head(1, NOW, GZIP) + body)
+def test_invalid_or_oversized_gzip_is_rejected(compressed: bytes, code: int, text: str) -> None:
+    driver = Http2Driver(limits=Limits(max_receive_message=1000))
+    if len(compressed) > 1000:
+        driver = Http2Driver(limits=Limits(max_receive_message=len(compressed)))
+        text = text.replace("1000", str(len(compressed)))
+    body = driver.build_data(1, encode_grpc_message(compressed, 1), end=True)
+    lines = driver.send(driver.build_headers(1, NOW_PATH, GZIP_HEADER) + body)
     assert len(lines) == 1
     assert f"grpc-status={code}" in lines[0]
     assert text in lines[0]

@@ -7,28 +7,28 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.common.h2.core.status import (
-    decode_message,
+    decode_status_message,
     decode_timeout,
-    encode_message,
+    encode_status_message,
     encode_timeout,
 )
 
 
 @given(st.text(max_size=50))
-def test_messages_survive(text: str) -> None:
-    clean = text.encode("utf-8", "replace").decode()
-    raw = encode_message(text)
-    assert decode_message(raw) == clean
+def test_status_messages_round_trip(text: str) -> None:
+    expected = text.encode("utf-8", "replace").decode()
+    raw = encode_status_message(text)
+    assert decode_status_message(raw) == expected
     assert all(0x20 <= byte < 0x7F for byte in raw)
 
 
 @given(st.floats(1e-9, 1e9))
-def test_timeouts_survive(seconds: float) -> None:
+def test_timeouts_round_trip(seconds: float) -> None:
     raw = encode_timeout(seconds)
     assert len(raw) <= 9
-    back = decode_timeout(raw)
-    assert back is not None
-    assert seconds * 0.98 - 1e-9 <= back <= seconds * 1.000001
+    decoded = decode_timeout(raw)
+    assert decoded is not None
+    assert seconds * 0.98 - 1e-9 <= decoded <= seconds * 1.000001
 
 
 @pytest.mark.parametrize(
@@ -41,5 +41,5 @@ def test_timeouts_survive(seconds: float) -> None:
         (1e30, b"99999999H"),
     ],
 )
-def test_timeouts_on_the_wire(seconds: float, raw: bytes) -> None:
+def test_timeouts_have_expected_encoding(seconds: float, raw: bytes) -> None:
     assert encode_timeout(seconds) == raw

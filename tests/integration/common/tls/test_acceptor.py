@@ -14,20 +14,20 @@ import pytest
 import uvloop
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from kvorum.common.net.credentials import Credentials
+from kvorum.common.net.credentials import TlsCredentials
 from kvorum.common.net.dialer import Dialer
-from kvorum.common.net.tls import acceptor as acceptors
+from kvorum.common.net.tls import acceptor as acceptor_module
 from kvorum.common.net.tls import refusals
-from kvorum.common.net.tls.acceptor import Acceptor
-from kvorum.common.net.tls.rules import Rules
+from kvorum.common.net.tls.acceptor import TlsAcceptor
+from kvorum.common.net.tls.rules import TlsConfig
 from kvorum.common.net.urls import URL
-from tests.harness.certificates import Authority
-from tests.harness.loops import run, story
+from tests.harness.certificates import CertificateAuthority
+from tests.harness.loops import async_test, run_async
 
-LOOPS = {"uvloop": uvloop.new_event_loop, "asyncio": asyncio.new_event_loop}
+LOOP_FACTORIES = {"uvloop": uvloop.new_event_loop, "asyncio": asyncio.new_event_loop}
 
 
-class Echo(asyncio.Protocol):
+class EchoProtocol(asyncio.Protocol):
     """What is behind the acceptor."""
 
     transport: asyncio.Transport
@@ -39,46 +39,50 @@ class Echo(asyncio.Protocol):
         self.transport.write(data)
 
 
-class Lines:
+class RecordingLogger:
     """A logger that keeps what it gets."""
 
     def __init__(self) -> None:
-        self.kept: list[dict[str, Any]] = []
-        self.more = asyncio.Event()
+        self.records: list[dict[str, Any]] = []
+        self.record_added = asyncio.Event()
 
     def warn(self, msg: str, **fields: Any) -> None:
-        self.kept.append({"msg": msg, **fields})
-        self.more.set()
+        self.records.append({"msg": msg, **fields})
+        self.record_added.set()
 
     debug = warn
 
-    async def next(self) -> dict[str, Any]:
-        while not self.kept:
-            self.more.clear()
-            await self.more.wait()
-        return self.kept.pop(0)
+    async def wait_for_record(self) -> dict[str, Any]:
+        while not self.records:
+            self.record_added.clear()
+            await self.record_added.wait()
+        return self.records.pop(0)
 
 
-class Site:
-    """A listener with a certificate from ``authority``."""
+class TlsEchoServer:
+    """A listener with a certificate from ``ca``."""
 
-    def __init__(self, authority: Authority, rules: Rules, **options: Any) -> None:
-        self.authority = authority
-        self.acceptor = Acceptor(Credentials(rules, accepting=True), "client", **options)
-        self.lines = Lines()
+    def __init__(self, ca: CertificateAuthority, tls_config: TlsConfig, **options: Any) -> None:
+        self.ca = ca
+        self.acceptor = TlsAcceptor(
+            TlsCredentials(tls_config, server_side=True), "client", **options
+        )
+        self.logger = RecordingLogger()
         self.port = 0
 
-    async def plain(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    async def open_tcp_connection(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         return await asyncio.open_connection("127.0.0.1", self.port)
 
-    async def ask(self, *pair: str, change: Callable[[ssl.SSLContext], Any] | None = None) -> bytes:
+    async def try_echo(
+        self, *key_pair: str, configure: Callable[[ssl.SSLContext], Any] | None = None
+    ) -> bytes:
         """What comes back for a word, from a client with this certificate and key; nothing if it is
         not let in."""
-        context = ssl.create_default_context(cafile=self.authority.ca)
-        if pair:
-            context.load_cert_chain(*pair)
-        if change is not None:
-            change(context)
+        context = ssl.create_default_context(cafile=self.ca.ca_file)
+        if key_pair:
+            context.load_cert_chain(*key_pair)
+        if configure is not None:
+            configure(context)
         writer = None
         try:
             reader, writer = await asyncio.open_connection("127.0.0.1", self.port, ssl=context)
@@ -92,260 +96,285 @@ class Site:
 
 
 @asynccontextmanager
-async def listening(
-    authority: Authority, monkeypatch: pytest.MonkeyPatch, options: Any = None, **rules: Any
-) -> AsyncIterator[Site]:
-    cert, key, _ = authority.issue("server")
-    site = Site(
-        authority,
-        Rules(cert_file=cert, key_file=key, ca_file=authority.ca, **rules),
+async def run_tls_echo_server(
+    ca: CertificateAuthority,
+    monkeypatch: pytest.MonkeyPatch,
+    options: Any = None,
+    **tls_options: Any,
+) -> AsyncIterator[TlsEchoServer]:
+    cert, key, _ = ca.issue("server")
+    echo_server = TlsEchoServer(
+        ca,
+        TlsConfig(cert_file=cert, key_file=key, ca_file=ca.ca_file, **tls_options),
         **(options or {}),
     )
-    monkeypatch.setattr(refusals, "lg", site.lines)
+    monkeypatch.setattr(refusals, "lg", echo_server.logger)
     server = await asyncio.get_running_loop().create_server(
-        site.acceptor.accept(Echo, lambda transport: True), "127.0.0.1", 0
+        echo_server.acceptor.wrap_protocol_factory(EchoProtocol, lambda transport: True),
+        "127.0.0.1",
+        0,
     )
-    site.port = server.sockets[0].getsockname()[1]
+    echo_server.port = server.sockets[0].getsockname()[1]
     try:
-        yield site
+        yield echo_server
     finally:
         server.close()
-        site.acceptor.close()
+        echo_server.acceptor.close()
 
 
-async def ended(reader: asyncio.StreamReader) -> None:
+async def wait_for_close(reader: asyncio.StreamReader) -> None:
     """Wait until the other side has closed the connection."""
     with suppress(ConnectionResetError):
         await reader.read()
 
 
 @pytest.fixture
-def authority(tmp_path: Path) -> Authority:
-    return Authority(tmp_path)
+def ca(tmp_path: Path) -> CertificateAuthority:
+    return CertificateAuthority(tmp_path)
 
 
-@pytest.mark.parametrize("loop", LOOPS)
+@pytest.mark.parametrize("loop", LOOP_FACTORIES)
 @pytest.mark.slow
-def test_who_keeps_to_the_rules_is_let_in(
-    authority: Authority, monkeypatch: pytest.MonkeyPatch, loop: str
+def test_valid_client_is_accepted(
+    ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch, loop: str
 ) -> None:
     """The first words come right behind the handshake, in one packet with its end."""
 
-    async def story() -> None:
-        client = authority.issue("client")[:2]
-        async with listening(authority, monkeypatch) as site:
+    async def run_scenario() -> None:
+        client = ca.issue("client")[:2]
+        async with run_tls_echo_server(ca, monkeypatch) as echo_server:
             for _ in range(3):
-                assert await site.ask(*client) == b"word"
-            many = [site.ask(*client) for _ in range(50)]
-            assert await asyncio.gather(*many) == [b"word"] * 50
-            assert site.lines.kept == []
+                assert await echo_server.try_echo(*client) == b"word"
+            attempts = [echo_server.try_echo(*client) for _ in range(50)]
+            assert await asyncio.gather(*attempts) == [b"word"] * 50
+            assert echo_server.logger.records == []
 
-    run(story(), loop=LOOPS[loop])
+    run_async(run_scenario(), loop=LOOP_FACTORIES[loop])
 
 
-def one_cipher(context: ssl.SSLContext) -> None:
+def use_unsupported_cipher(context: ssl.SSLContext) -> None:
     context.maximum_version = ssl.TLSVersion.TLSv1_2
     context.set_ciphers("AES256-SHA")
 
 
-def old_version(context: ssl.SSLContext) -> None:
+def use_old_tls_versions(context: ssl.SSLContext) -> None:
     context.set_ciphers("ALL:@SECLEVEL=0")
     context.minimum_version = ssl.TLSVersion.TLSv1
     context.maximum_version = ssl.TLSVersion.TLSv1_1
 
 
-def sub_authority(authority: Authority, name: str) -> Authority:
-    return Authority(authority.folder, name, parent=authority)
+def create_intermediate_ca(ca: CertificateAuthority, name: str) -> CertificateAuthority:
+    return CertificateAuthority(ca.directory, name, parent=ca)
 
 
-UNKNOWN = "signed by unknown authority"
-REFUSED: dict[str, tuple[Callable[[Authority], Any], str, str]] = {
-    "no certificate": (lambda a: (), "client didn't provide a certificate", "must present"),
-    "expired": (lambda a: a.issue("c", days=10), "has expired or is not yet valid", "renew"),
-    "not yet valid": (lambda a: a.issue("c", age=-1), "has expired or is not yet valid", "clocks"),
+UNKNOWN_CA_ERROR = "signed by unknown authority"
+REJECTED_CLIENT_CASES: dict[str, tuple[Callable[[CertificateAuthority], Any], str, str]] = {
+    "no certificate": (lambda ca: (), "client didn't provide a certificate", "must present"),
+    "expired": (lambda ca: ca.issue("c", days=10), "has expired or is not yet valid", "renew"),
+    "not yet valid": (
+        lambda ca: ca.issue("c", age=-1),
+        "has expired or is not yet valid",
+        "clocks",
+    ),
     "another authority": (
-        lambda a: Authority(a.folder, "b").issue("c"),
-        UNKNOWN,
+        lambda ca: CertificateAuthority(ca.directory, "b").issue("c"),
+        UNKNOWN_CA_ERROR,
         "--trusted-ca-file",
     ),
-    "its own authority": (lambda a: Authority(a.folder, "b").own(), UNKNOWN, "--trusted-ca-file"),
+    "its own authority": (
+        lambda ca: CertificateAuthority(ca.directory, "b").export_ca_cert_and_key(),
+        UNKNOWN_CA_ERROR,
+        "--trusted-ca-file",
+    ),
     "for servers only": (
-        lambda a: a.issue("c", purposes=[ExtendedKeyUsageOID.SERVER_AUTH]),
+        lambda ca: ca.issue("c", purposes=[ExtendedKeyUsageOID.SERVER_AUTH]),
         "incompatible key usage",
         "clientAuth",
     ),
 }
 
 
-@pytest.mark.parametrize("case", REFUSED)
-@story
-async def test_who_does_not_is_refused(
-    authority: Authority, monkeypatch: pytest.MonkeyPatch, case: str
+@pytest.mark.parametrize("case", REJECTED_CLIENT_CASES)
+@async_test
+async def test_invalid_client_certificate_is_rejected(
+    ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch, case: str
 ) -> None:
     """With etcd's line in the log, and what to mend."""
-    make, error, hint = REFUSED[case]
-    pair = make(authority)[:2]
-    async with listening(authority, monkeypatch) as site:
-        assert await site.ask(*pair) == b""
-        line = await site.lines.next()
-        assert line["msg"] == "rejected connection on client endpoint"
-        assert line["remote_addr"].startswith("127.0.0.1:")
-        assert error in line["error"]
-        assert hint in line["hint"]
+    issue_certificate, error, hint = REJECTED_CLIENT_CASES[case]
+    key_pair = issue_certificate(ca)[:2]
+    async with run_tls_echo_server(ca, monkeypatch) as echo_server:
+        assert await echo_server.try_echo(*key_pair) == b""
+        record = await echo_server.logger.wait_for_record()
+        assert record["msg"] == "rejected connection on client endpoint"
+        assert record["remote_addr"].startswith("127.0.0.1:")
+        assert error in record["error"]
+        assert hint in record["hint"]
 
 
 @pytest.mark.filterwarnings("ignore:ssl.TLSVersion.TLSv1")
 @pytest.mark.parametrize(
-    ("change", "error"),
+    ("configure", "error"),
     [
-        (one_cipher, "tls: no cipher suite supported by both client and server"),
-        (old_version, "tls: client offered only unsupported versions"),
+        (use_unsupported_cipher, "tls: no cipher suite supported by both client and server"),
+        (use_old_tls_versions, "tls: client offered only unsupported versions"),
     ],
 )
-@story
-async def test_old_protocols(
-    authority: Authority, monkeypatch: pytest.MonkeyPatch, change: Any, error: str
+@async_test
+async def test_old_ciphers_and_versions_are_rejected(
+    ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch, configure: Any, error: str
 ) -> None:
-    client = authority.issue("client")[:2]
-    async with listening(authority, monkeypatch) as site:
-        assert await site.ask(*client, change=change) == b""
-        assert (await site.lines.next())["error"] == error
+    client = ca.issue("client")[:2]
+    async with run_tls_echo_server(ca, monkeypatch) as echo_server:
+        assert await echo_server.try_echo(*client, configure=configure) == b""
+        assert (await echo_server.logger.wait_for_record())["error"] == error
 
 
-@pytest.mark.parametrize("loop", LOOPS)
-def test_the_client_hears_why(
-    authority: Authority, monkeypatch: pytest.MonkeyPatch, loop: str
+@pytest.mark.parametrize("loop", LOOP_FACTORIES)
+def test_rejected_client_receives_tls_alert(
+    ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch, loop: str
 ) -> None:
-    async def story() -> None:
-        context = ssl.create_default_context(cafile=authority.ca)
-        async with listening(authority, monkeypatch) as site:
-            reader, _ = await asyncio.open_connection("127.0.0.1", site.port, ssl=context)
+    async def run_scenario() -> None:
+        context = ssl.create_default_context(cafile=ca.ca_file)
+        async with run_tls_echo_server(ca, monkeypatch) as echo_server:
+            reader, _ = await asyncio.open_connection("127.0.0.1", echo_server.port, ssl=context)
             with pytest.raises(ssl.SSLError, match="CERTIFICATE_REQUIRED"):
                 await reader.read(100)
 
-    run(story(), loop=LOOPS[loop])
+    run_async(run_scenario(), loop=LOOP_FACTORIES[loop])
 
 
-FAULTS: dict[str, Callable[[Authority], Rules]] = {
-    "another CA": lambda a: Rules(ca_file=Authority(a.folder, "b").ca),
-    "another host": lambda a: Rules(ca_file=a.ca, server_name="other.example"),
-    "a name that is not allowed": lambda a: Rules(ca_file=a.ca, allowed_names=("other",)),
-    "a host that is not allowed": lambda a: Rules(ca_file=a.ca, allowed_hosts=("other",)),
+REJECTING_DIALER_CONFIGS: dict[str, Callable[[CertificateAuthority], TlsConfig]] = {
+    "another CA": lambda ca: TlsConfig(ca_file=CertificateAuthority(ca.directory, "b").ca_file),
+    "another host": lambda ca: TlsConfig(ca_file=ca.ca_file, server_name="other.example"),
+    "a name that is not allowed": lambda ca: TlsConfig(
+        ca_file=ca.ca_file, allowed_names=("other",)
+    ),
+    "a host that is not allowed": lambda ca: TlsConfig(
+        ca_file=ca.ca_file, allowed_hosts=("other",)
+    ),
 }
 """Why members refuse the server of another one."""
 
 
-@pytest.mark.parametrize("loop", LOOPS)
-@pytest.mark.parametrize("case", FAULTS)
-def test_a_member_logs_that_others_refuse_its_certificate(
-    authority: Authority, monkeypatch: pytest.MonkeyPatch, case: str, loop: str
+@pytest.mark.parametrize("loop", LOOP_FACTORIES)
+@pytest.mark.parametrize("case", REJECTING_DIALER_CONFIGS)
+def test_member_logs_when_peers_reject_its_certificate(
+    ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch, case: str, loop: str
 ) -> None:
     """In the words that people search the logs of etcd for."""
 
-    async def story() -> None:
-        dialer = Dialer(Credentials(FAULTS[case](authority)))
-        async with listening(authority, monkeypatch) as site:
-            with pytest.raises(ssl.SSLError) as refused:
-                await dialer.connect(URL("https", f"127.0.0.1:{site.port}"), asyncio.Protocol)
-            assert refused.value.reason
-            line = await site.lines.next()
-            assert line["error"] == "remote error: tls: bad certificate"
-            assert "rejected this member's certificate" in line["hint"]
+    async def run_scenario() -> None:
+        dialer = Dialer(TlsCredentials(REJECTING_DIALER_CONFIGS[case](ca)))
+        async with run_tls_echo_server(ca, monkeypatch) as echo_server:
+            with pytest.raises(ssl.SSLError) as raised:
+                await dialer.connect(
+                    URL("https", f"127.0.0.1:{echo_server.port}"), asyncio.Protocol
+                )
+            assert raised.value.reason
+            record = await echo_server.logger.wait_for_record()
+            assert record["error"] == "remote error: tls: bad certificate"
+            assert "rejected this member's certificate" in record["hint"]
 
-    run(story(), loop=LOOPS[loop])
+    run_async(run_scenario(), loop=LOOP_FACTORIES[loop])
 
 
-@story
-async def test_allowed_names(authority: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
-    good = authority.issue("good", ["client.example", "::1"])[:2]
-    bad = authority.issue("bad", ["other.example"])[:2]
-    nameless = authority.issue("", [], file="nameless")[:2]
+@async_test
+async def test_only_allowed_names_and_hosts_are_accepted(
+    ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    good = ca.issue("good", ["client.example", "::1"])[:2]
+    bad = ca.issue("bad", ["other.example"])[:2]
+    nameless = ca.issue("", [], file="nameless")[:2]
     by_host = {"allowed_hosts": ("CLIENT.example.", "x")}
     by_address = {"allowed_hosts": ("::1",)}
-    for rules in ({"allowed_names": ("x", "good")}, by_host, by_address):
-        async with listening(authority, monkeypatch, **rules) as site:
-            assert await site.ask(*good) == b"word"
-            assert await site.ask(*bad) == b""
-            line = await site.lines.next()
-            assert line["error"] == "client certificate authentication failed"
-            assert line["dns_names"] == ["other.example"]
-            assert await site.ask(*nameless) == b""
-            await site.lines.next()
+    for tls_options in ({"allowed_names": ("x", "good")}, by_host, by_address):
+        async with run_tls_echo_server(ca, monkeypatch, **tls_options) as echo_server:
+            assert await echo_server.try_echo(*good) == b"word"
+            assert await echo_server.try_echo(*bad) == b""
+            record = await echo_server.logger.wait_for_record()
+            assert record["error"] == "client certificate authentication failed"
+            assert record["dns_names"] == ["other.example"]
+            assert await echo_server.try_echo(*nameless) == b""
+            await echo_server.logger.wait_for_record()
 
 
 @pytest.mark.parametrize("version", ["TLS1.2", "TLS1.3"])
-@story
-async def test_the_revoked(
-    authority: Authority, monkeypatch: pytest.MonkeyPatch, version: str
+@async_test
+async def test_revoked_certificates_are_rejected(
+    ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch, version: str
 ) -> None:
     """A certificate, or the authority between it and the trusted one."""
-    middle, other = sub_authority(authority, "middle"), sub_authority(authority, "other")
-    good = other.issue("good", chain=other.pem)[:2]
-    revoked = other.issue("revoked", chain=other.pem)
-    below = middle.issue("below", chain=middle.pem)[:2]
-    crl = authority.folder / "crl"
-    crl.write_bytes(authority.revoke(revoked.serial, middle.certificate.serial_number))
-    rules = {"crl_file": str(crl), "max_version": version}
-    async with listening(authority, monkeypatch, **rules) as site:
-        assert await site.ask(*good) == b"word"
-        for pair in (revoked[:2], below):
-            assert await site.ask(*pair) == b""
-            line = await site.lines.next()
-            assert line["error"].startswith("transport: certificate serial ")
-            assert line["error"].endswith(" revoked")
+    revoked_ca, valid_ca = create_intermediate_ca(ca, "middle"), create_intermediate_ca(ca, "other")
+    good = valid_ca.issue("good", chain=valid_ca.pem)[:2]
+    revoked = valid_ca.issue("revoked", chain=valid_ca.pem)
+    from_revoked_ca = revoked_ca.issue("below", chain=revoked_ca.pem)[:2]
+    crl = ca.directory / "crl"
+    crl.write_bytes(ca.make_crl(revoked.serial, revoked_ca.certificate.serial_number))
+    tls_options = {"crl_file": str(crl), "max_version": version}
+    async with run_tls_echo_server(ca, monkeypatch, **tls_options) as echo_server:
+        assert await echo_server.try_echo(*good) == b"word"
+        for key_pair in (revoked[:2], from_revoked_ca):
+            assert await echo_server.try_echo(*key_pair) == b""
+            record = await echo_server.logger.wait_for_record()
+            assert record["error"].startswith("transport: certificate serial ")
+            assert record["error"].endswith(" revoked")
 
 
-@story
-async def test_a_session_does_not_outlive_its_certificate(
-    authority: Authority, monkeypatch: pytest.MonkeyPatch
+@async_test
+async def test_session_cannot_be_resumed_after_revocation(
+    ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In TLS 1.2 a client may go on where another connection ended, without showing a certificate.
     In TLS 1.3 it is given no ticket for that."""
-    client = authority.issue("client")
-    crl = authority.folder / "crl"
-    crl.write_bytes(authority.revoke())
+    client = ca.issue("client")
+    crl = ca.directory / "crl"
+    crl.write_bytes(ca.make_crl())
 
-    def connect(port: int, context: ssl.SSLContext, session: Any = None) -> tuple[bool, Any]:
+    def connect_with_session(
+        port: int, context: ssl.SSLContext, session: Any = None
+    ) -> tuple[bool, Any]:
         with (
-            socket.create_connection(("127.0.0.1", port)) as plain,
-            context.wrap_socket(plain, server_hostname="localhost", session=session) as secure,
+            socket.create_connection(("127.0.0.1", port)) as sock,
+            context.wrap_socket(sock, server_hostname="localhost", session=session) as tls_sock,
         ):
-            secure.sendall(b"word")
-            assert secure.recv(100) == b"word"
-            return bool(secure.session_reused), secure.session
+            tls_sock.sendall(b"word")
+            assert tls_sock.recv(100) == b"word"
+            return bool(tls_sock.session_reused), tls_sock.session
 
-    context = ssl.create_default_context(cafile=authority.ca)
+    context = ssl.create_default_context(cafile=ca.ca_file)
     context.load_cert_chain(*client[:2])
-    async with listening(authority, monkeypatch, crl_file=str(crl)) as site:
-        _, session = await asyncio.to_thread(connect, site.port, context)
+    async with run_tls_echo_server(ca, monkeypatch, crl_file=str(crl)) as echo_server:
+        _, session = await asyncio.to_thread(connect_with_session, echo_server.port, context)
         assert not session.has_ticket
         context.maximum_version = ssl.TLSVersion.TLSv1_2
-        _, session = await asyncio.to_thread(connect, site.port, context)
-        reused, session = await asyncio.to_thread(connect, site.port, context, session)
+        _, session = await asyncio.to_thread(connect_with_session, echo_server.port, context)
+        reused, session = await asyncio.to_thread(
+            connect_with_session, echo_server.port, context, session
+        )
         assert reused
-        crl.write_bytes(authority.revoke(client.serial))
-        credentials = site.acceptor._credentials
-        assert [credentials.look() for _ in range(2)] == [False, True]
+        crl.write_bytes(ca.make_crl(client.serial))
+        credentials = echo_server.acceptor._credentials
+        assert [credentials.reload_if_changed() for _ in range(2)] == [False, True]
         with pytest.raises((OSError, AssertionError)):
-            await asyncio.to_thread(connect, site.port, context, session)
-        assert (await site.lines.next())["error"].endswith("revoked")
+            await asyncio.to_thread(connect_with_session, echo_server.port, context, session)
+        assert (await echo_server.logger.wait_for_record())["error"].endswith("revoked")
 
 
 # --- where a certificate is used ----------------------------------------------------------------
 
 
-@story
-async def test_a_certificate_of_another_address(
-    authority: Authority, monkeypatch: pytest.MonkeyPatch
+@async_test
+async def test_certificate_must_match_client_address(
+    ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As in etcd: by its addresses, or by the names that are at this address, or that it has."""
 
-    def reverse(address: str) -> tuple[str, list[str], list[str]]:
+    def fake_gethostbyaddr(address: str) -> tuple[str, list[str], list[str]]:
         assert address == "127.0.0.1"
         return "here.example.", ["host.here.example"], [address]
 
-    monkeypatch.setattr(socket, "gethostbyaddr", reverse)
-    async with listening(authority, monkeypatch, {"checks_address": True}) as site:
+    monkeypatch.setattr(socket, "gethostbyaddr", fake_gethostbyaddr)
+    async with run_tls_echo_server(ca, monkeypatch, {"checks_address": True}) as echo_server:
         for hosts in (
             [],
             ["127.0.0.1"],
@@ -354,155 +383,159 @@ async def test_a_certificate_of_another_address(
             ["here.example"],
             ["*.here.example"],
         ):
-            pair = authority.issue("client", hosts)[:2]
-            assert await site.ask(*pair) == b"word", hosts
+            key_pair = ca.issue("client", hosts)[:2]
+            assert await echo_server.try_echo(*key_pair) == b"word", hosts
         for hosts, error in (
             (["10.0.0.1"], "x509: certificate is valid for 10.0.0.1, not 127.0.0.1"),
             (["*.example"], ""),
             (["no.invalid"], 'tls: "127.0.0.1" does not match any of DNSNames ["no.invalid"]'),
         ):
-            pair = authority.issue("client", hosts)[:2]
-            answer = await site.ask(*pair)
-            assert answer == (b"" if error else b"word"), hosts
+            key_pair = ca.issue("client", hosts)[:2]
+            response = await echo_server.try_echo(*key_pair)
+            assert response == (b"" if error else b"word"), hosts
             if error:
-                assert (await site.lines.next())["error"] == error
+                assert (await echo_server.logger.wait_for_record())["error"] == error
 
 
 # --- what it may cost ---------------------------------------------------------------------------
 
 
-@story
-async def test_plain_text(authority: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with listening(authority, monkeypatch) as site:
+@async_test
+async def test_plaintext_connection_is_rejected_with_hint(
+    ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with run_tls_echo_server(ca, monkeypatch) as echo_server:
         for text in (b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\xff\xff"):
-            reader, writer = await site.plain()
+            reader, writer = await echo_server.open_tcp_connection()
             writer.write(text)
-            await ended(reader)
-            line = await site.lines.next()
-            assert line["error"] == "tls: first record does not look like a TLS handshake"
-            assert "connect with https" in line["hint"]
+            await wait_for_close(reader)
+            record = await echo_server.logger.wait_for_record()
+            assert record["error"] == "tls: first record does not look like a TLS handshake"
+            assert "connect with https" in record["hint"]
 
 
-def hello(authority: Authority) -> bytes:
+def build_client_hello(ca: CertificateAuthority) -> bytes:
     """What a client begins with."""
     outgoing = ssl.MemoryBIO()
-    context = ssl.create_default_context(cafile=authority.ca)
+    context = ssl.create_default_context(cafile=ca.ca_file)
     client = context.wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="localhost")
     with pytest.raises(ssl.SSLWantReadError):
         client.do_handshake()
     return outgoing.read()
 
 
-@pytest.mark.parametrize("words", ["", "a hello"])
-@story
-async def test_the_silent_keep_nobody_out(
-    authority: Authority, monkeypatch: pytest.MonkeyPatch, words: str
+@pytest.mark.parametrize("sent", ["", "a hello"])
+@async_test
+async def test_stalled_handshakes_do_not_block_other_clients(
+    ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch, sent: str
 ) -> None:
     """However many there are, and whether or not they begin a handshake: the oldest are given up,
     and a client that means it gets through."""
-    monkeypatch.setattr(acceptors, "MAX_WAITING", 20)
-    client = authority.issue("client")[:2]
-    async with listening(authority, monkeypatch) as site:
+    monkeypatch.setattr(acceptor_module, "MAX_PENDING_HANDSHAKES", 20)
+    client = ca.issue("client")[:2]
+    async with run_tls_echo_server(ca, monkeypatch) as echo_server:
         silent = []
         for _ in range(60):
-            silent.append(await site.plain())
-            if words:
-                silent[-1][1].write(hello(authority))
-            assert len(site.acceptor._waiting) <= 20
-        assert await site.ask(*client) == b"word"
-        assert (await site.lines.next())["error"] == "tls: too many unfinished handshakes"
+            silent.append(await echo_server.open_tcp_connection())
+            if sent:
+                silent[-1][1].write(build_client_hello(ca))
+            assert len(echo_server.acceptor._waiting) <= 20
+        assert await echo_server.try_echo(*client) == b"word"
+        assert (await echo_server.logger.wait_for_record())[
+            "error"
+        ] == "tls: too many unfinished handshakes"
         for _, writer in silent:
             writer.transport.abort()
 
 
-@pytest.mark.parametrize("words", ["", "half", "a hello"])
-@story
-async def test_the_silent_are_given_up(
-    authority: Authority, monkeypatch: pytest.MonkeyPatch, words: str
+@pytest.mark.parametrize("sent", ["", "half", "a hello"])
+@async_test
+async def test_stalled_handshake_times_out(
+    ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch, sent: str
 ) -> None:
     """GHSA-6vch-q96h-7gc3: a handshake has a limited time."""
-    monkeypatch.setattr(acceptors, "HANDSHAKE_SECONDS", 0.2)
-    async with listening(authority, monkeypatch) as site:
-        reader, writer = await site.plain()
-        if words:
-            begun = hello(authority)
-            writer.write(begun[:100] if words == "half" else begun)
-        assert (await site.lines.next())["error"] == "i/o timeout"
-        assert not site.acceptor._waiting
-        await ended(reader)
+    monkeypatch.setattr(acceptor_module, "HANDSHAKE_TIMEOUT_SECONDS", 0.2)
+    async with run_tls_echo_server(ca, monkeypatch) as echo_server:
+        reader, writer = await echo_server.open_tcp_connection()
+        if sent:
+            client_hello = build_client_hello(ca)
+            writer.write(client_hello[:100] if sent == "half" else client_hello)
+        assert (await echo_server.logger.wait_for_record())["error"] == "i/o timeout"
+        assert not echo_server.acceptor._waiting
+        await wait_for_close(reader)
 
 
-@story
-async def test_handshakes_leave_the_loop_to_others(
-    authority: Authority, monkeypatch: pytest.MonkeyPatch
+@async_test
+async def test_handshakes_per_iteration_are_limited(
+    ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Those of many clients at once are spread over many turns."""
-    turns: list[int] = []
-    begun = 0
-    shake_hands = acceptors.PendingConnection.shake_hands
+    counts: list[int] = []
+    started = 0
+    run_handshake = acceptor_module.PendingConnection.perform_handshake
 
-    async def counted(pending: Any, context: Any) -> None:
-        nonlocal begun
-        begun += 1
-        await shake_hands(pending, context)
+    async def count_handshake(pending: Any, context: Any) -> None:
+        nonlocal started
+        started += 1
+        await run_handshake(pending, context)
 
-    def turn() -> None:
-        nonlocal begun
-        turns.append(begun)
-        begun = 0
-        loop.call_soon(turn)
+    def record_iteration() -> None:
+        nonlocal started
+        counts.append(started)
+        started = 0
+        loop.call_soon(record_iteration)
 
-    monkeypatch.setattr(acceptors.PendingConnection, "shake_hands", counted)
+    monkeypatch.setattr(acceptor_module.PendingConnection, "perform_handshake", count_handshake)
     loop = asyncio.get_running_loop()
-    async with listening(authority, monkeypatch) as site:
-        clients = [await site.plain() for _ in range(40)]
-        turn()
+    async with run_tls_echo_server(ca, monkeypatch) as echo_server:
+        clients = [await echo_server.open_tcp_connection() for _ in range(40)]
+        record_iteration()
         for _, writer in clients:
-            writer.write(hello(authority))
+            writer.write(build_client_hello(ca))
         for reader, writer in clients:
             assert await reader.read(1)
             writer.transport.abort()
-        assert sum(turns) == 40
-        assert max(turns) <= acceptors.PER_TURN
+        assert sum(counts) == 40
+        assert max(counts) <= acceptor_module.MAX_HANDSHAKES_PER_ITERATION
 
 
-def test_a_flood_of_refusals_does_not_fill_the_log(
-    authority: Authority, monkeypatch: pytest.MonkeyPatch
+def test_rejection_log_is_rate_limited(
+    ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    log = refusals.RefusalLog("peer")
-    lines: list[dict[str, Any]] = []
+    log = refusals.RejectedConnectionLogger("peer")
+    records: list[dict[str, Any]] = []
 
-    class Log:
+    class FakeLogger:
         def warn(self, msg: str, **fields: Any) -> None:
-            lines.append({"msg": msg, **fields})
+            records.append({"msg": msg, **fields})
 
-    monkeypatch.setattr(refusals, "lg", Log())
-    for at in (1.0, 1.5, 2.0):
+    monkeypatch.setattr(refusals, "lg", FakeLogger())
+    for now in (1.0, 1.5, 2.0):
         for _ in range(100):
-            log.add(at, refusals.Refusal("no", "see --{peer}key-file"), None)
-    assert len(lines) == 2 * refusals.LINES_A_SECOND
-    assert lines[0]["msg"] == "rejected connection on peer endpoint"
-    assert lines[0]["hint"] == "see --peer-key-file"
-    assert lines[refusals.LINES_A_SECOND]["refusals_not_logged"] == 190
+            log.log(now, refusals.RejectionReason("no", "see --{peer}key-file"), None)
+    assert len(records) == 2 * refusals.MAX_LINES_PER_SECOND
+    assert records[0]["msg"] == "rejected connection on peer endpoint"
+    assert records[0]["hint"] == "see --peer-key-file"
+    assert records[refusals.MAX_LINES_PER_SECOND]["refusals_not_logged"] == 190
 
 
-@story
-async def test_who_has_gone_costs_no_handshake(
-    authority: Authority, monkeypatch: pytest.MonkeyPatch
+@async_test
+async def test_handshake_is_skipped_for_disconnected_client(
+    ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begun: list[acceptors.PendingConnection] = []
-    shake_hands = acceptors.PendingConnection.shake_hands
+    started: list[acceptor_module.PendingConnection] = []
+    run_handshake = acceptor_module.PendingConnection.perform_handshake
 
-    async def counted(self: acceptors.PendingConnection, context: Any) -> None:
-        begun.append(self)
-        await shake_hands(self, context)
+    async def count_handshake(self: acceptor_module.PendingConnection, context: Any) -> None:
+        started.append(self)
+        await run_handshake(self, context)
 
-    monkeypatch.setattr(acceptors.PendingConnection, "shake_hands", counted)
-    client = authority.issue("client")[:2]
-    async with listening(authority, monkeypatch) as site:
-        words = hello(authority)
+    monkeypatch.setattr(acceptor_module.PendingConnection, "perform_handshake", count_handshake)
+    client = ca.issue("client")[:2]
+    async with run_tls_echo_server(ca, monkeypatch) as echo_server:
+        client_hello = build_client_hello(ca)
         for _ in range(50):
-            with socket.create_connection(("127.0.0.1", site.port)) as sock:
-                sock.sendall(words)
-        assert await site.ask(*client) == b"word"
-        assert len(begun) == 1
+            with socket.create_connection(("127.0.0.1", echo_server.port)) as sock:
+                sock.sendall(client_hello)
+        assert await echo_server.try_echo(*client) == b"word"
+        assert len(started) == 1

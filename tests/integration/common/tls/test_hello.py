@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.common.net.tls.hello import is_hello, is_whole, server_name
+from kvorum.common.net.tls.hello import is_client_hello, is_record_complete, parse_server_name
 
 
-def hello(name: str | None = "host.example", *, alpn: bool = True) -> bytes:
+def build_client_hello(name: str | None = "host.example", *, alpn: bool = True) -> bytes:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     if alpn:
@@ -23,27 +23,31 @@ def hello(name: str | None = "host.example", *, alpn: bool = True) -> bytes:
     return outgoing.read()
 
 
-WHOLE = hello()
+CLIENT_HELLO = build_client_hello()
 
 
-def test_a_real_one() -> None:
-    whole = WHOLE
-    assert all(is_hello(whole[:size]) for size in range(1, len(whole) + 1))
-    assert [size for size in range(len(whole) + 2) if is_whole((whole + b"x")[:size])] == [
-        len(whole),
-        len(whole) + 1,
+def test_real_client_hello_is_parsed() -> None:
+    record = CLIENT_HELLO
+    assert all(is_client_hello(record[:size]) for size in range(1, len(record) + 1))
+    assert [
+        size for size in range(len(record) + 2) if is_record_complete((record + b"x")[:size])
+    ] == [
+        len(record),
+        len(record) + 1,
     ]
-    assert server_name(whole) == "host.example"
-    assert server_name(hello(alpn=False)) == "host.example"
-    assert server_name(hello(None)) == ""
+    assert parse_server_name(record) == "host.example"
+    assert parse_server_name(build_client_hello(alpn=False)) == "host.example"
+    assert parse_server_name(build_client_hello(None)) == ""
 
 
-@pytest.mark.parametrize("text", [b"GET /", b"PRI *", b"\x80\x2e\x01", b"\x16\x03\x01\x40\x01"])
-def test_what_is_none(text: bytes) -> None:
-    assert not is_hello(text)
+@pytest.mark.parametrize("data", [b"GET /", b"PRI *", b"\x80\x2e\x01", b"\x16\x03\x01\x40\x01"])
+def test_other_data_is_not_detected_as_client_hello(data: bytes) -> None:
+    assert not is_client_hello(data)
 
 
 @given(st.binary(max_size=300), st.integers(0, 600))
-def test_anything_may_come(noise: bytes, at: int) -> None:
-    assert isinstance(server_name(noise), str)
-    assert isinstance(server_name(WHOLE[:at] + noise + WHOLE[at + len(noise) :]), str)
+def test_random_input_never_raises(noise: bytes, offset: int) -> None:
+    assert isinstance(parse_server_name(noise), str)
+    assert isinstance(
+        parse_server_name(CLIENT_HELLO[:offset] + noise + CLIENT_HELLO[offset + len(noise) :]), str
+    )

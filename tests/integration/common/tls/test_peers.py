@@ -11,108 +11,117 @@ import pytest
 
 import kvorum.member.api.security
 from kvorum import embed
-from tests.harness.binaries import Binaries
-from tests.harness.certificates import Authority, put, replace
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.certificates import CertificateAuthority, replace_cert_files, write_atomically
 from tests.harness.cluster import assert_same_state
-from tests.harness.cluster_ctl import ClusterSide
-from tests.harness.ctl import run
-from tests.harness.embedded import Client, story
-from tests.harness.loops import until
-from tests.harness.member import Member, MemberFactory
+from tests.harness.cluster_ctl import ClusterEtcdctlRunner
+from tests.harness.ctl import ctl_command
+from tests.harness.embedded import MemberClient, async_test
+from tests.harness.loops import poll_until
+from tests.harness.member import MemberFactory, MemberProcess
 
 
-class SecureSide(ClusterSide):
-    """``peer_flags`` are given to all members, ``odd_flags`` to one."""
+class PeerTlsCluster(ClusterEtcdctlRunner):
+    """``peer_flags`` are given to all members, ``flags_by_member`` to one."""
 
     peer_flags: tuple[str, ...] = ()
-    odd_flags: Mapping[str, tuple[str, ...]] = MappingProxyType({})
+    flags_by_member: Mapping[str, tuple[str, ...]] = MappingProxyType({})
 
-    def plan(self, name: str, binary: Path | None = None) -> Member:
-        member = super().plan(name, binary)
+    def create_member(self, name: str, binary: Path | None = None) -> MemberProcess:
+        member = super().create_member(name, binary)
         member.peer_scheme = "https"
-        member.flags += [*self.peer_flags, *self.odd_flags.get(name, ())]
+        member.flags += [*self.peer_flags, *self.flags_by_member.get(name, ())]
         return member
 
 
-@pytest.mark.parametrize("kind", ["given", "own"])
-def test_a_cluster_of_both_kinds(
-    members: MemberFactory, reference: Binaries, kvorum: Path, tmp_path: Path, kind: str
+@pytest.mark.parametrize("cert_source", ["given", "own"])
+def test_mixed_cluster_replicates_over_tls(
+    members: MemberFactory, etcd35: EtcdBinaries, kvorum: Path, tmp_path: Path, cert_source: str
 ) -> None:
     """With certificates that are demanded on both sides, or those that members make themselves.
     Whoever leads, all get everything: etcd connects to ours, and ours to etcd."""
-    side = SecureSide(members, kvorum, reference.etcdctl, tmp_path)
-    if kind == "own":
-        side.peer_flags = ("--peer-auto-tls",)
+    cluster = PeerTlsCluster(members, kvorum, etcd35.etcdctl, tmp_path)
+    if cert_source == "own":
+        cluster.peer_flags = ("--peer-auto-tls",)
     else:
-        authority = Authority(tmp_path / "tls")
-        cert, key, _ = authority.issue("member")
-        side.peer_flags = (
+        ca = CertificateAuthority(tmp_path / "tls")
+        cert, key, _ = ca.issue("member")
+        cluster.peer_flags = (
             f"--peer-cert-file={cert}",
             f"--peer-key-file={key}",
-            f"--peer-trusted-ca-file={authority.ca}",
+            f"--peer-trusted-ca-file={ca.ca_file}",
             "--peer-client-cert-auth",
             "--peer-cert-allowed-cn=member",
         )
-    side.start("abc", b=reference.etcd)
+    cluster.start("abc", b=etcd35.etcd)
     for leader in "ab":
-        side.lead(leader)
+        cluster.make_leader(leader)
         for name in "abc":
-            assert side.settle(run(f"@{name}", "put", f"{leader}{name}", "1")).code == 0
-        assert_same_state(side.members.values())
+            assert (
+                cluster.run_with_retry(ctl_command(f"@{name}", "put", f"{leader}{name}", "1")).code
+                == 0
+            )
+        assert_same_state(cluster.members.values())
     for name in "abc":
-        text = side.members[name].log_text()
+        text = cluster.members[name].log_text()
         assert "rejected connection" not in text, text[-2000:]
 
 
 @pytest.mark.etcd
-@pytest.mark.parametrize("program", ["kvorum", "new_etcd"])
-def test_a_member_whose_certificate_the_others_refuse_serves(
-    members: MemberFactory, tmp_path: Path, program: str, request: pytest.FixtureRequest
+@pytest.mark.parametrize("binary_fixture", ["kvorum", "new_etcd"])
+def test_member_serves_even_if_peers_reject_its_client_certificate(
+    members: MemberFactory, tmp_path: Path, binary_fixture: str, request: pytest.FixtureRequest
 ) -> None:
     """They can dial it, and it speaks with them by the streams that they open."""
-    authority, stranger = Authority(tmp_path / "tls"), Authority(tmp_path / "others", "stranger")
-    pair, refused = authority.issue("member"), stranger.issue("refused")
-    side = SecureSide(
+    ca, untrusted_ca = (
+        CertificateAuthority(tmp_path / "tls"),
+        CertificateAuthority(tmp_path / "others", "stranger"),
+    )
+    pair, untrusted = ca.issue("member"), untrusted_ca.issue("refused")
+    cluster = PeerTlsCluster(
         members,
-        request.getfixturevalue(program),
-        request.getfixturevalue("reference").etcdctl,
+        request.getfixturevalue(binary_fixture),
+        request.getfixturevalue("etcd35").etcdctl,
         tmp_path,
     )
-    side.peer_flags = (
+    cluster.peer_flags = (
         f"--peer-cert-file={pair.cert}",
         f"--peer-key-file={pair.key}",
-        f"--peer-trusted-ca-file={authority.ca}",
+        f"--peer-trusted-ca-file={ca.ca_file}",
         "--peer-client-cert-auth",
     )
-    side.odd_flags = {
-        "c": (f"--peer-client-cert-file={refused.cert}", f"--peer-client-key-file={refused.key}")
+    cluster.flags_by_member = {
+        "c": (
+            f"--peer-client-cert-file={untrusted.cert}",
+            f"--peer-client-key-file={untrusted.key}",
+        )
     }
-    side.start("abc")
+    cluster.start("abc")
 
 
-def contexts(cluster: embed.Cluster) -> list[object]:
+def get_ssl_contexts(cluster: embed.Cluster) -> list[object]:
     """By what the members shake hands now."""
-    found = []
+    ssl_contexts = []
     for member in cluster.members:
-        assert member._security is not None
-        found += [credentials.context for credentials in member._security._credentials]
-    return found
+        assert member._tls is not None
+        ssl_contexts += [credentials.context for credentials in member._tls._credentials]
+    return ssl_contexts
 
 
-async def taken_up(cluster: embed.Cluster, before: list[object]) -> None:
-    await until(lambda: not set(map(id, before)) & set(map(id, contexts(cluster))))
+async def wait_for_certificate_reload(cluster: embed.Cluster, before: list[object]) -> None:
+    await poll_until(lambda: not set(map(id, before)) & set(map(id, get_ssl_contexts(cluster))))
 
 
 @pytest.mark.slow
-@story
-async def test_members_take_other_certificates_up_under_load(
+@async_test
+async def test_peer_certificates_are_replaced_under_load(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """First the authority, then the certificate, then the old authority goes: no write fails, and a
     member that begins again gets along with the others."""
-    monkeypatch.setattr(kvorum.member.api.security, "LOOK_SECONDS", 0.02)
-    old, new = Authority(tmp_path), Authority(tmp_path, "new")
-    pair = old.issue("member")
+    monkeypatch.setattr(kvorum.member.api.security, "RELOAD_POLL_SECONDS", 0.02)
+    old_ca, new_ca = CertificateAuthority(tmp_path), CertificateAuthority(tmp_path, "new")
+    pair = old_ca.issue("member")
     url = "https://127.0.0.1:0"
     cluster = embed.Cluster(
         3,
@@ -123,13 +132,13 @@ async def test_members_take_other_certificates_up_under_load(
         initial_advertise_peer_urls=url,
         peer_cert_file=pair.cert,
         peer_key_file=pair.key,
-        peer_trusted_ca_file=old.ca,
+        peer_trusted_ca_file=old_ca.ca_file,
         peer_client_cert_auth=True,
     )
     done = asyncio.Event()
     written = 0
 
-    async def load(client: Client) -> None:
+    async def generate_load(client: MemberClient) -> None:
         nonlocal written
         while not done.is_set():
             await client.put(b"k")
@@ -138,22 +147,22 @@ async def test_members_take_other_certificates_up_under_load(
 
     async with cluster, asyncio.TaskGroup() as writers:
         for member in cluster.members[:2]:
-            writers.create_task(load(Client(member.config)))
-        later = new.issue("member", file="later")
+            writers.create_task(generate_load(MemberClient(member.config)))
+        new_pair = new_ca.issue("member", file="later")
         for change in (
-            lambda: put(old.ca, old.pem + new.pem),
-            lambda: replace(pair, later),
-            lambda: put(old.ca, new.pem),
+            lambda: write_atomically(old_ca.ca_file, old_ca.pem + new_ca.pem),
+            lambda: replace_cert_files(pair, new_pair),
+            lambda: write_atomically(old_ca.ca_file, new_ca.pem),
         ):
-            before = contexts(cluster)
+            before = get_ssl_contexts(cluster)
             change()
-            await taken_up(cluster, before)
+            await wait_for_certificate_reload(cluster, before)
         last = cluster.members[2]
         await last.stop()
         await last.start()
-        again = Client(last.config)
-        assert await again.put(b"k") > 1
-        await again.close()
-        so_far = written
-        await until(lambda: written >= so_far + 100)
+        new_client = MemberClient(last.config)
+        assert await new_client.put(b"k") > 1
+        await new_client.close()
+        written_before = written
+        await poll_until(lambda: written >= written_before + 100)
         done.set()

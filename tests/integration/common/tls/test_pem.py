@@ -9,60 +9,62 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.net.credentials import Credentials
-from kvorum.common.net.tls.rules import BadCredentials, Rules
-from tests.harness.certificates import Authority
+from kvorum.common.net.credentials import TlsCredentials
+from kvorum.common.net.tls.rules import TlsConfig, TlsConfigError
+from tests.harness.certificates import CertificateAuthority
 
-BEGIN = b"-----BEGIN CERTIFICATE-----"
-END = b"-----END CERTIFICATE-----"
+BEGIN_MARKER = b"-----BEGIN CERTIFICATE-----"
+END_MARKER = b"-----END CERTIFICATE-----"
 
 
-def indented(text: bytes) -> bytes:
+def indent_all_lines(text: bytes) -> bytes:
     return re.sub(b"(?m)^(?=.)", b"  ", text)
 
 
-def body_indented(text: bytes) -> bytes:
+def indent_body_lines(text: bytes) -> bytes:
     return re.sub(b"(?m)^(?=[^-])", b"\t ", text)
 
 
-def put_inside(text: bytes) -> Callable[[bytes, bytes], bytes]:
-    return lambda cert, key: cert.replace(BEGIN, BEGIN + text) + key
+def insert_after_begin_marker(text: bytes) -> Callable[[bytes, bytes], bytes]:
+    return lambda cert, key: cert.replace(BEGIN_MARKER, BEGIN_MARKER + text) + key
 
 
-def block(body: bytes) -> bytes:
-    return BEGIN + b"\n" + body + b"\n" + END + b"\n"
+def make_certificate_block(body: bytes) -> bytes:
+    return BEGIN_MARKER + b"\n" + body + b"\n" + END_MARKER + b"\n"
 
 
-READ: dict[str, Callable[[bytes, bytes], bytes]] = {
+VALID_VARIANTS: dict[str, Callable[[bytes, bytes], bytes]] = {
     "as openssl writes it": lambda cert, key: cert + key,
     "the key first": lambda cert, key: key + cert,
     "lines of Windows": lambda cert, key: (cert + key).replace(b"\n", b"\r\n"),
     "a mark of Windows": lambda cert, key: b"\xef\xbb\xbf" + cert + key,
-    "a blank line at the beginning": put_inside(b"\n"),
+    "a blank line at the beginning": insert_after_begin_marker(b"\n"),
     "blank lines inside": lambda cert, key: re.sub(b"(?m)^(?=[^-])", b"\n", cert + key),
-    "a blank line at the end": lambda cert, key: cert.replace(END, b"\n" + END) + key,
-    "an indented body": lambda cert, key: body_indented(cert) + body_indented(key),
+    "a blank line at the end": lambda cert, key: cert.replace(END_MARKER, b"\n" + END_MARKER) + key,
+    "an indented body": lambda cert, key: indent_body_lines(cert) + indent_body_lines(key),
     "spaces behind lines": lambda cert, key: (cert + key).replace(b"\n", b" \t\n"),
     "text around": lambda cert, key: b"subject=CN = x\n\n" + cert + b"Key:\n" + key + b"bye",
-    "headers": put_inside(b"\nComment: mine\n"),
-    "one long line": lambda cert, key: block(b"".join(cert.split(b"\n")[1:-2])) + key,
+    "headers": insert_after_begin_marker(b"\nComment: mine\n"),
+    "one long line": lambda cert, key: (
+        make_certificate_block(b"".join(cert.split(b"\n")[1:-2])) + key
+    ),
     "no line end": lambda cert, key: cert + key.rstrip(),
     "other kinds": lambda cert, key: (
         b"-----BEGIN DH PARAMETERS-----\nAAAA\n-----END DH PARAMETERS-----\n" + cert + key
     ),
     "a half block before": lambda cert, key: cert[:200] + b"\n" + cert + key,
-    "no base64 before": lambda cert, key: block(b"!") + cert + key,
-    "no base64 behind": lambda cert, key: cert + block(b"!") + key,
+    "no base64 before": lambda cert, key: make_certificate_block(b"!") + cert + key,
+    "no base64 behind": lambda cert, key: cert + make_certificate_block(b"!") + key,
     "twice": lambda cert, key: cert + cert + key,
 }
 
-NOT_READ: dict[str, tuple[Callable[[bytes, bytes], bytes], str]] = {
+INVALID_VARIANTS: dict[str, tuple[Callable[[bytes, bytes], bytes], str]] = {
     "all is indented": (
-        lambda cert, key: indented(cert) + key,
+        lambda cert, key: indent_all_lines(cert) + key,
         "find certificate PEM data .*: line 1: .* without indentation",
     ),
     "an indented key": (
-        lambda cert, key: cert + indented(key),
+        lambda cert, key: cert + indent_all_lines(key),
         "find key PEM data .*: line [0-9]+: .* without indentation",
     ),
     "all in one line": (
@@ -78,7 +80,7 @@ NOT_READ: dict[str, tuple[Callable[[bytes, bytes], bytes], str]] = {
         "incomplete PEM data: line [0-9]+: the -----END",
     ),
     "text behind the end": (
-        lambda cert, key: cert.replace(END, END + b" x") + key,
+        lambda cert, key: cert.replace(END_MARKER, END_MARKER + b" x") + key,
         "line 1: the block that starts here is damaged",
     ),
     "no certificate": (lambda _, key: key, "it contains only PRIVATE KEY"),
@@ -87,11 +89,13 @@ NOT_READ: dict[str, tuple[Callable[[bytes, bytes], bytes], str]] = {
         "find key PEM data in key input: it contains only CERTIFICATE",
     ),
     "another block's contents": (
-        lambda cert, key: cert + block(b"AAAA") + key,
+        lambda cert, key: cert + make_certificate_block(b"AAAA") + key,
         "x509: malformed certificate: number 2 in this file",
     ),
     "a key that is none": (
-        lambda cert, _: cert + block(b"AAAA").replace(b"CERTIFICATE", b"PRIVATE KEY"),
+        lambda cert, _: (
+            cert + make_certificate_block(b"AAAA").replace(b"CERTIFICATE", b"PRIVATE KEY")
+        ),
         "tls: failed to parse private key",
     ),
     "binary": (lambda cert, key: b"\x30\x82", "failed to find any PEM data"),
@@ -100,24 +104,28 @@ NOT_READ: dict[str, tuple[Callable[[bytes, bytes], bytes], str]] = {
 
 
 @pytest.fixture(scope="module")
-def pair(tmp_path_factory: pytest.TempPathFactory) -> tuple[bytes, bytes]:
-    cert, key, _ = Authority(tmp_path_factory.mktemp("pem")).issue("server")
+def cert_and_key(tmp_path_factory: pytest.TempPathFactory) -> tuple[bytes, bytes]:
+    cert, key, _ = CertificateAuthority(tmp_path_factory.mktemp("pem")).issue("server")
     return Path(cert).read_bytes(), Path(key).read_bytes()
 
 
-@pytest.mark.parametrize("form", READ)
-def test_forms_that_go_reads(tmp_path: Path, pair: tuple[bytes, bytes], form: str) -> None:
+@pytest.mark.parametrize("variant", VALID_VARIANTS)
+def test_variants_accepted_by_go_are_loaded(
+    tmp_path: Path, cert_and_key: tuple[bytes, bytes], variant: str
+) -> None:
     """One file is the certificate, the key, and what is trusted."""
     path = tmp_path / "all.pem"
-    path.write_bytes(READ[form](*pair))
-    credentials = Credentials(Rules(str(path), str(path), str(path)))
+    path.write_bytes(VALID_VARIANTS[variant](*cert_and_key))
+    credentials = TlsCredentials(TlsConfig(str(path), str(path), str(path)))
     assert credentials.context.cert_store_stats()["x509"] == 1
 
 
-@pytest.mark.parametrize("form", NOT_READ)
-def test_what_is_wrong_with_others(tmp_path: Path, pair: tuple[bytes, bytes], form: str) -> None:
-    make, fault = NOT_READ[form]
+@pytest.mark.parametrize("variant", INVALID_VARIANTS)
+def test_invalid_variants_raise_descriptive_errors(
+    tmp_path: Path, cert_and_key: tuple[bytes, bytes], variant: str
+) -> None:
+    build_pem, error = INVALID_VARIANTS[variant]
     path = tmp_path / "all.pem"
-    path.write_bytes(make(*pair))
-    with pytest.raises(BadCredentials, match=f"{path}: .*{fault}"):
-        Credentials(Rules(str(path), str(path), wants_certificate=False))
+    path.write_bytes(build_pem(*cert_and_key))
+    with pytest.raises(TlsConfigError, match=f"{path}: .*{error}"):
+        TlsCredentials(TlsConfig(str(path), str(path), verify_peer=False))

@@ -20,17 +20,23 @@ from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import healthpb
 from kvorum.member.api.methods import METHODS
 from kvorum.member.api.rpc.health import HealthService
-from kvorum.member.api.rpc.services import build_methods
-from tests.harness.embedded import Client, config_of, ending, member_on, story
+from kvorum.member.api.rpc.services import build_method_table
+from tests.harness.embedded import (
+    MemberClient,
+    async_test,
+    make_member_config,
+    run_member_with_config,
+    wait_for_stream_end,
+)
 from tests.harness.rpc import ALARM, HASH_KV, RANGE
 
-REQUESTS = 1500
+REQUEST_COUNT = 1500
 SEEDS = [1, 2]
-INTEGERS = [0, 0, 1, 2, 3, 5, -1, 100, 2**31, 2**63 - 1, -(2**63)]
-TEXTS = [b"", b"a", b"b", b"\0", b"\xff", b"a\0", b"k" * 300, b"\xff" * 40]
+INTEGER_VALUES = [0, 0, 1, 2, 3, 5, -1, 100, 2**31, 2**63 - 1, -(2**63)]
+BYTES_VALUES = [b"", b"a", b"b", b"\0", b"\xff", b"a\0", b"k" * 300, b"\xff" * 40]
 
-WHOLE = ("etcdserverpb.Auth", "insightpb.Insight")
-UNARY = {
+UNARY_SERVICES = ("etcdserverpb.Auth", "insightpb.Insight")
+UNARY_METHODS = {
     "/etcdserverpb.KV/Range": pb.RangeRequest,
     "/etcdserverpb.KV/Put": pb.PutRequest,
     "/etcdserverpb.KV/DeleteRange": pb.DeleteRangeRequest,
@@ -52,80 +58,85 @@ UNARY = {
     "/etcdserverpb.Cluster/MemberUpdate": pb.MemberUpdateRequest,
     "/etcdserverpb.Cluster/MemberPromote": pb.MemberPromoteRequest,
     "/grpc.health.v1.Health/Check": healthpb.HealthCheckRequest,
-    **{path: rpc.request for path, rpc in METHODS.items() if rpc.service in WHOLE},
+    **{path: rpc.request for path, rpc in METHODS.items() if rpc.service in UNARY_SERVICES},
 }
-QUEUES = ("v3lockpb.Lock", "v3electionpb.Election")
-STREAMS = {
+CONCURRENCY_SERVICES = ("v3lockpb.Lock", "v3electionpb.Election")
+STREAM_METHODS = {
     "/etcdserverpb.KV/RangeStream": pb.RangeRequest,
     "/etcdserverpb.Watch/Watch": pb.WatchRequest,
     "/etcdserverpb.Lease/LeaseKeepAlive": pb.LeaseKeepAliveRequest,
     "/grpc.health.v1.Health/Watch": healthpb.HealthCheckRequest,
     # These have one answer, and may have to wait for it.
-    **{path: rpc.request for path, rpc in METHODS.items() if rpc.service in QUEUES},
+    **{path: rpc.request for path, rpc in METHODS.items() if rpc.service in CONCURRENCY_SERVICES},
 }
-OFTEN = [*UNARY, *["/etcdserverpb.KV/Put", "/etcdserverpb.KV/Txn"] * 4]
+WEIGHTED_UNARY_PATHS = [*UNARY_METHODS, *["/etcdserverpb.KV/Put", "/etcdserverpb.KV/Txn"] * 4]
 
 
-class Maker:
+class MessageGenerator:
     """Messages by chance: any field may be there, with any value that its type can hold."""
 
     def __init__(self, seed: int) -> None:
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
 
-    def message(self, kind: Any, depth: int = 0) -> Any:
-        message = kind()
-        for field in kind.DESCRIPTOR.fields:
-            if self.chance.random() < 0.5:
-                self._fill(message, field, depth)
+    def random_message(self, message_class: Any, depth: int = 0) -> Any:
+        message = message_class()
+        for field in message_class.DESCRIPTOR.fields:
+            if self.rng.random() < 0.5:
+                self._fill_field(message, field, depth)
         return message
 
-    def _fill(self, message: Any, field: FieldDescriptor, depth: int) -> None:
+    def _fill_field(self, message: Any, field: FieldDescriptor, depth: int) -> None:
         if field.message_type is not None:
-            self._fill_message(message, field, depth)
+            self._fill_message_field(message, field, depth)
             return
-        value = self._value(field)
+        value = self._random_value(field)
         if field.is_repeated:
-            getattr(message, field.name).extend([value] * self.chance.randrange(3))
+            getattr(message, field.name).extend([value] * self.rng.randrange(3))
         else:
             setattr(message, field.name, value)
 
-    def _fill_message(self, message: Any, field: FieldDescriptor, depth: int) -> None:
+    def _fill_message_field(self, message: Any, field: FieldDescriptor, depth: int) -> None:
         if depth > 6:
             return
         target = getattr(message, field.name)
-        kind = GetMessageClass(field.message_type)
+        message_class = GetMessageClass(field.message_type)
         if field.is_repeated:
-            target.extend([self.message(kind, depth + 1) for _ in range(self.chance.randrange(4))])
+            target.extend(
+                [
+                    self.random_message(message_class, depth + 1)
+                    for _ in range(self.rng.randrange(4))
+                ]
+            )
         else:
-            target.CopyFrom(self.message(kind, depth + 1))
+            target.CopyFrom(self.random_message(message_class, depth + 1))
 
-    def _value(self, field: FieldDescriptor) -> Any:
-        chance = self.chance
+    def _random_value(self, field: FieldDescriptor) -> Any:
+        rng = self.rng
         if field.enum_type is not None:
-            return chance.choice([0, 0, 1, 1, 2, 3, 4, 5, 9, -1, 2**31 - 1])
+            return rng.choice([0, 0, 1, 1, 2, 3, 4, 5, 9, -1, 2**31 - 1])
         if field.cpp_type == FieldDescriptor.CPPTYPE_BOOL:
-            return chance.random() < 0.5
+            return rng.random() < 0.5
         if field.type == FieldDescriptor.TYPE_BYTES:
-            return chance.choice(TEXTS)
+            return rng.choice(BYTES_VALUES)
         if field.type == FieldDescriptor.TYPE_STRING:
-            return chance.choice(["", "a", "é\0"])
+            return rng.choice(["", "a", "é\0"])
         unsigned = field.cpp_type == FieldDescriptor.CPPTYPE_UINT64
-        number = chance.choice(INTEGERS)
+        number = rng.choice(INTEGER_VALUES)
         if field.cpp_type == FieldDescriptor.CPPTYPE_UINT32:
             return abs(number) % 2**32
         return number % 2**64 if unsigned else number
 
-    def garbage(self) -> bytes:
+    def corrupt_message(self) -> bytes:
         """A message with a few bytes changed, cut out or put in."""
-        kind = self.chance.choice(list(UNARY.values()))
-        data = bytearray(self.message(kind).SerializeToString() or b"\n")
-        for _ in range(self.chance.randrange(1, 4)):
-            place = self.chance.randrange(len(data) + 1)
-            data[place : place + self.chance.randrange(3)] = self.chance.randbytes(1)
+        message_class = self.rng.choice(list(UNARY_METHODS.values()))
+        data = bytearray(self.random_message(message_class).SerializeToString() or b"\n")
+        for _ in range(self.rng.randrange(1, 4)):
+            offset = self.rng.randrange(len(data) + 1)
+            data[offset : offset + self.rng.randrange(3)] = self.rng.randbytes(1)
         return bytes(data)
 
 
-async def unary(client: Client, path: str, message: bytes) -> bool:
+async def try_unary_call(client: MemberClient, path: str, message: bytes) -> bool:
     """Whether it was answered well."""
     try:
         await client.unary(path, message, timeout=20)
@@ -134,86 +145,90 @@ async def unary(client: Client, path: str, message: bytes) -> bool:
     return True
 
 
-async def stream(client: Client, maker: Maker) -> None:
-    path = maker.chance.choice(list(STREAMS))
-    call = await client.stream(path, timeout=20)
+async def send_random_stream(client: MemberClient, generator: MessageGenerator) -> None:
+    path = generator.rng.choice(list(STREAM_METHODS))
+    call = await client.open_stream(path, timeout=20)
     try:
-        for _ in range(maker.chance.randrange(1, 5)):
-            message = maker.message(STREAMS[path]).SerializeToString()
-            await call.send(message if maker.chance.random() < 0.9 else maker.garbage())
+        for _ in range(generator.rng.randrange(1, 5)):
+            message = generator.random_message(STREAM_METHODS[path]).SerializeToString()
+            await call.send(
+                message if generator.rng.random() < 0.9 else generator.corrupt_message()
+            )
     except RpcError:
         pass  # it was ended already
-    if maker.chance.random() < 0.5:
-        await call.end()
+    if generator.rng.random() < 0.5:
+        await call.close_send()
     if path.endswith("RangeStream"):
-        await ending(call)
+        await wait_for_stream_end(call)
     call.cancel()
 
 
-async def quieten(client: Client) -> None:
+async def disarm_alarms(client: MemberClient) -> None:
     """Take back the alarms, which would stop everything that follows."""
     for alarm in (await client.call(ALARM)).alarms:
         fields = {"memberID": alarm.memberID, "alarm": alarm.alarm}
         await client.call(ALARM, action=pb.AlarmRequest.DEACTIVATE, **fields)
 
 
-async def fingerprint(client: Client) -> tuple[Any, ...]:
-    now = await client.call(RANGE, key=b"\0", range_end=b"\0")
-    revision = now.header.revision
-    return (await client.call(HASH_KV, revision=revision)).hash, revision, list(now.kvs)
+async def fetch_store_fingerprint(client: MemberClient) -> tuple[Any, ...]:
+    response = await client.call(RANGE, key=b"\0", range_end=b"\0")
+    revision = response.header.revision
+    return (await client.call(HASH_KV, revision=revision)).hash, revision, list(response.kvs)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
-@story
-async def test_no_request_ends_a_member_now_or_at_its_next_start(tmp_path: Path, seed: int) -> None:
-    maker = Maker(seed)
-    config = config_of(tmp_path, bcrypt_cost=4)
-    good = 0
-    async with member_on(config) as (member, client):
-        for number in range(REQUESTS):
-            path = maker.chance.choice(OFTEN)
-            message = maker.message(UNARY[path]).SerializeToString()
-            if maker.chance.random() < 0.1:
-                message = maker.garbage()
-            good += await unary(client, path, message)
+@async_test
+async def test_random_requests_do_not_crash_member_or_break_restart(
+    tmp_path: Path, seed: int
+) -> None:
+    generator = MessageGenerator(seed)
+    config = make_member_config(tmp_path, bcrypt_cost=4)
+    successes = 0
+    async with run_member_with_config(config) as (member, client):
+        for number in range(REQUEST_COUNT):
+            path = generator.rng.choice(WEIGHTED_UNARY_PATHS)
+            message = generator.random_message(UNARY_METHODS[path]).SerializeToString()
+            if generator.rng.random() < 0.1:
+                message = generator.corrupt_message()
+            successes += await try_unary_call(client, path, message)
             if number % 50 == 0:
-                await stream(client, maker)
-                await quieten(client)
+                await send_random_stream(client, generator)
+                await disarm_alarms(client)
             assert not member.server.failure.done(), (path, message)
-        await quieten(client)
+        await disarm_alarms(client)
         await client.put(b"last")  # the hash of a compaction's own revision is another
-        before = await fingerprint(client)
-    assert good > REQUESTS / 4
-    lose_database(config.snap_dir)
-    async with member_on(config) as (_, client):
-        assert await fingerprint(client) == before
+        before = await fetch_store_fingerprint(client)
+    assert successes > REQUEST_COUNT / 4
+    delete_database(config.snap_dir)
+    async with run_member_with_config(config) as (_, client):
+        assert await fetch_store_fingerprint(client) == before
 
 
-def lose_database(folder: str) -> None:
+def delete_database(directory: str) -> None:
     """So that every entry of the log is applied again."""
-    for path in Path(folder).glob("kvorum.mdb*"):
+    for path in Path(directory).glob("kvorum.mdb*"):
         path.unlink()
 
 
 @pytest.mark.interpreted_only
-def test_every_method_is_tried() -> None:
+def test_method_tables_cover_served_methods() -> None:
     """Those that are served, from the list that is served."""
 
-    class Anything:
+    class PermissiveStub:
         def __getattr__(self, name: str) -> Any:
-            return Anything()
+            return PermissiveStub()
 
         def __call__(self, *arguments: Any) -> Any:
-            return Anything()
+            return PermissiveStub()
 
         def __truediv__(self, other: float) -> float:
             return other
 
         __rmul__ = __truediv__
 
-    served = set(build_methods(Anything(), HealthService()))  # type: ignore[arg-type]
-    expected = UNARY.keys() | STREAMS.keys()
+    served = set(build_method_table(PermissiveStub(), HealthService()))  # type: ignore[arg-type]
+    expected = UNARY_METHODS.keys() | STREAM_METHODS.keys()
     assert served - expected == {
         "/etcdserverpb.Maintenance/Defragment",
         "/etcdserverpb.Maintenance/Snapshot",
@@ -223,19 +238,26 @@ def test_every_method_is_tried() -> None:
 
 
 @pytest.mark.slow
-@story
-async def test_many_hostile_clients_at_once(tmp_path: Path) -> None:
-    async with member_on(config_of(tmp_path, bcrypt_cost=4)) as (member, client):
+@async_test
+async def test_member_survives_concurrent_hostile_clients(tmp_path: Path) -> None:
+    async with run_member_with_config(make_member_config(tmp_path, bcrypt_cost=4)) as (
+        member,
+        client,
+    ):
 
-        async def attack(seed: int) -> None:
-            maker, other = Maker(seed), client.another()
+        async def send_random_requests(seed: int) -> None:
+            generator, other_client = MessageGenerator(seed), client.new_connection()
             for _ in range(60):
-                path = maker.chance.choice(OFTEN)
-                await unary(other, path, maker.message(UNARY[path]).SerializeToString())
-                await stream(other, maker)
-            await other.close()
+                path = generator.rng.choice(WEIGHTED_UNARY_PATHS)
+                await try_unary_call(
+                    other_client,
+                    path,
+                    generator.random_message(UNARY_METHODS[path]).SerializeToString(),
+                )
+                await send_random_stream(other_client, generator)
+            await other_client.close()
 
-        await asyncio.gather(*(attack(seed) for seed in range(10)))
-        await quieten(client)
+        await asyncio.gather(*(send_random_requests(seed) for seed in range(10)))
+        await disarm_alarms(client)
         assert not member.server.failure.done()
         assert await client.put(b"k") > 1

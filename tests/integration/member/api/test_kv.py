@@ -12,76 +12,78 @@ import pytest
 from google.protobuf.message import Message
 
 from kvorum.common.config import make_config
-from kvorum.common.h2.server import Method
+from kvorum.common.h2.server import GrpcMethod
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.telemetry import Telemetry
+from kvorum.common.telemetry import MemberMetrics
 from kvorum.common.types import ANONYMOUS, LeaseID, MemberID
 from kvorum.member.api.rpc.kv import KVService
-from kvorum.member.api.rpc.unary import unary
+from kvorum.member.api.rpc.unary import make_unary_method
 from kvorum.member.backend import Backend
 from kvorum.member.mvcc.store import Store
-from kvorum.member.server.kv.header import HeaderWriter
+from kvorum.member.server.kv.header import ResponseHeaderEncoder
 from kvorum.member.server.server import Server
 
 pytestmark = pytest.mark.interpreted_only
 
-KEYS = 500
-ALL = pb.RangeRequest(key=b"\0", range_end=b"\0")
-COUNT = pb.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
-TXN = pb.TxnRequest(success=[pb.RequestOp(request_range=ALL)])
+KEY_COUNT = 500
+RANGE_ALL_REQUEST = pb.RangeRequest(key=b"\0", range_end=b"\0")
+COUNT_REQUEST = pb.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
+TXN_REQUEST = pb.TxnRequest(success=[pb.RequestOp(request_range=RANGE_ALL_REQUEST)])
 
 
-class Asked:
+class ReadCountingStore:
     """A store, and how often it was asked for keys."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
-        self.times = 0
+        self.read_count = 0
 
     def __getattr__(self, name: str) -> Any:
-        self.times += name in ("range_kvs", "slices", "count")
+        self.read_count += name in ("range_kvs", "slices", "count")
         return getattr(self.store, name)
 
 
-class Member:
-    """A member with ``KEYS`` keys that answers linearizable reads when the test says so."""
+class FakeMember:
+    """A member with ``KEY_COUNT`` keys that answers linearizable reads when the test says so."""
 
     def __init__(self, backend: Backend) -> None:
-        self.store = Asked(Store(backend))
-        for number in range(KEYS):
+        self.store = ReadCountingStore(Store(backend))
+        for number in range(KEY_COUNT):
             self.store.put(b"%04d" % number, b"", LeaseID(0))
         self.waiting: list[Callable[[], None]] = []
         server = SimpleNamespace(
             state=SimpleNamespace(
                 store=self.store,
                 lessor=None,
-                header=HeaderWriter(1, MemberID(2)),
-                quota=SimpleNamespace(ample=True),
-                long_reads=None,
+                header=ResponseHeaderEncoder(1, MemberID(2)),
+                quota=SimpleNamespace(has_headroom=True),
+                chunked_reads=None,
                 auth=SimpleNamespace(enabled=False),
             ),
-            users=SimpleNamespace(callers=SimpleNamespace(check_permission=lambda *_: None)),
+            authn=SimpleNamespace(authenticator=SimpleNamespace(check_permission=lambda *_: None)),
             reporter=SimpleNamespace(calls=None),
             consensus=SimpleNamespace(
                 proposer=None,
-                reads=SimpleNamespace(read=self._read, waited=0.0),
+                reads=SimpleNamespace(read=self._queue_read, wait_seconds=0.0),
             ),
-            telemetry=Telemetry(),
-            upkeep=SimpleNamespace(late=SimpleNamespace(limit=inf), no_space=None),
+            telemetry=MemberMetrics(),
+            maintenance=SimpleNamespace(
+                slow_requests=SimpleNamespace(threshold=inf), no_space=None
+            ),
             config=make_config(),
             loop=SimpleNamespace(call_soon=self.waiting.append),
         )
         kv = KVService(cast(Server, server))
         self.methods = {
-            "Range": unary(pb.RangeRequest, kv.range),
-            "Txn": unary(pb.TxnRequest, kv.txn),
-            "RangeStream": Method(kv.range_stream, streaming=True),
+            "Range": make_unary_method(pb.RangeRequest, kv.range),
+            "Txn": make_unary_method(pb.TxnRequest, kv.txn),
+            "RangeStream": GrpcMethod(kv.range_stream, streaming=True),
         }
 
-    def _read(self, run: Callable[[Any, Any], None], request: object, caller: object) -> None:
+    def _queue_read(self, run: Callable[[Any, Any], None], request: object, caller: object) -> None:
         self.waiting.append(lambda: run(request, caller))
 
-    def call(self, name: str, request: Message, call: Call) -> None:
+    def dispatch_request(self, name: str, request: Message, call: FakeCall) -> None:
         """The request arrives."""
         method = self.methods[name]
         if method.streaming:
@@ -92,29 +94,29 @@ class Member:
             method.handler(call, request.SerializeToString())
 
 
-class Call:
+class FakeCall:
     """A call whose client gives up after so many messages."""
 
     principal = ANONYMOUS
 
-    def __init__(self, patience: int = KEYS) -> None:
+    def __init__(self, max_messages: int = KEY_COUNT) -> None:
         self.conn = self
         self.done = False
         self.backlog = 0
-        self.patience = patience
+        self.remaining_messages = max_messages
         self.on_message: Callable[[bytes], None] | None = None
 
     def send(self, message: bytes) -> None:
         assert not self.done
-        self.patience -= 1
-        self.done = not self.patience
+        self.remaining_messages -= 1
+        self.done = not self.remaining_messages
 
-    def charge(self, cost: int) -> None:
+    def charge_extra_cost(self, cost: int) -> None:
         pass
 
-    retain = charge
+    retain_memory = charge_extra_cost
 
-    def writable(self, size: int) -> bool:
+    def can_write(self, size: int) -> bool:
         return not self.done
 
     def finish(self) -> None:
@@ -126,36 +128,41 @@ class Call:
 
 
 @pytest.fixture
-def member(tmp_path: Path) -> Iterator[Member]:
+def member(tmp_path: Path) -> Iterator[FakeMember]:
     backend = Backend(tmp_path / "kvorum.mdb")
-    yield Member(backend)
+    yield FakeMember(backend)
     backend.close()
 
 
 @pytest.mark.parametrize(
     ("name", "request_"),
-    [("Range", ALL), ("Txn", TXN), ("RangeStream", ALL), ("RangeStream", COUNT)],
+    [
+        ("Range", RANGE_ALL_REQUEST),
+        ("Txn", TXN_REQUEST),
+        ("RangeStream", RANGE_ALL_REQUEST),
+        ("RangeStream", COUNT_REQUEST),
+    ],
 )
-def test_a_read_that_was_given_up_while_it_waited_is_not_carried_out(
-    member: Member, name: str, request_: Message
+def test_read_canceled_while_queued_is_not_executed(
+    member: FakeMember, name: str, request_: Message
 ) -> None:
-    wanted, given_up = Call(), Call()
-    member.call(name, request_, given_up)
-    given_up.done = True
-    member.call(name, request_, wanted)
+    active, canceled = FakeCall(), FakeCall()
+    member.dispatch_request(name, request_, canceled)
+    canceled.done = True
+    member.dispatch_request(name, request_, active)
     first, second = member.waiting
     first()
-    assert member.store.times == 0
+    assert member.store.read_count == 0
     second()
     while len(member.waiting) > 2:  # the next chunks of a stream
         member.waiting.pop()()
-    assert member.store.times > 0
-    assert wanted.done
+    assert member.store.read_count > 0
+    assert active.done
 
 
-def test_a_stream_that_is_given_up_on_the_way_reads_no_further(member: Member) -> None:
+def test_canceled_stream_stops_reading(member: FakeMember) -> None:
     request = pb.RangeRequest(key=b"\0", range_end=b"\0", serializable=True)
-    member.call("RangeStream", request, Call(patience=2))
+    member.dispatch_request("RangeStream", request, FakeCall(max_messages=2))
     while member.waiting:
         member.waiting.pop()()
-    assert member.store.times == 2
+    assert member.store.read_count == 2

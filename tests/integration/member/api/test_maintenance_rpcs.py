@@ -13,15 +13,15 @@ from kvorum.common.errors import Code
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import healthpb
 from tests.harness.embedded import (
-    Client,
-    config_of,
-    ending,
-    member_on,
-    read,
-    serving,
-    started,
-    status,
-    story,
+    MemberClient,
+    async_test,
+    make_member_config,
+    read_stream_message,
+    run_embedded_member,
+    run_member_with_config,
+    start_member_and_client,
+    to_grpc_status,
+    wait_for_stream_end,
 )
 from tests.harness.rpc import (
     ALARM,
@@ -31,45 +31,49 @@ from tests.harness.rpc import (
     PUT,
     RANGE,
     STATUS,
-    Rpc,
+    RpcMethod,
 )
-from tests.harness.streams import server_stream
+from tests.harness.streams import open_server_stream
 
-CHECK = Rpc(
+HEALTH_CHECK = RpcMethod(
     "/grpc.health.v1.Health/Check", healthpb.HealthCheckRequest, healthpb.HealthCheckResponse
 )
-LIST = Rpc("/grpc.health.v1.Health/List", healthpb.HealthListRequest, healthpb.HealthListResponse)
-WATCH = "/grpc.health.v1.Health/Watch"
+HEALTH_LIST = RpcMethod(
+    "/grpc.health.v1.Health/List", healthpb.HealthListRequest, healthpb.HealthListResponse
+)
+HEALTH_WATCH_PATH = "/grpc.health.v1.Health/Watch"
 
-Health = healthpb.HealthCheckResponse
+HealthResponse = healthpb.HealthCheckResponse
 ACTIVATE, DEACTIVATE = pb.AlarmRequest.ACTIVATE, pb.AlarmRequest.DEACTIVATE
 
 
 # Status
 
 
-@story
-async def test_status(tmp_path: Path) -> None:
-    async with serving(tmp_path, quota_backend_bytes=100_000_000) as (member, client):
+@async_test
+async def test_status_reports_member_state(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path, quota_backend_bytes=100_000_000) as (member, client):
         await client.put(b"k", b"v")
         await member.server.state.backend.commit()
-        found = await client.call(STATUS)
+        response = await client.call(STATUS)
         server = member.server
-        assert found.header.member_id == found.leader == server.id
-        assert (found.version, found.storageVersion) == ("3.7.1", "3.7.0")
-        assert found.raftTerm == found.header.raft_term == 2
-        assert found.raftAppliedIndex == found.raftIndex == server.consensus.applier.index == 5
-        assert (found.dbSizeQuota, found.isLearner) == (100_000_000, False)
-        assert 0 < found.dbSizeInUse <= found.dbSize == server.state.backend.size()
-        assert list(found.errors) == []
-        assert found.downgradeInfo == pb.DowngradeInfo()
+        assert response.header.member_id == response.leader == server.id
+        assert (response.version, response.storageVersion) == ("3.7.1", "3.7.0")
+        assert response.raftTerm == response.header.raft_term == 2
+        assert (
+            response.raftAppliedIndex == response.raftIndex == server.consensus.applier.index == 5
+        )
+        assert (response.dbSizeQuota, response.isLearner) == (100_000_000, False)
+        assert 0 < response.dbSizeInUse <= response.dbSize == server.state.backend.size()
+        assert list(response.errors) == []
+        assert response.downgradeInfo == pb.DowngradeInfo()
 
 
-@story
-async def test_status_tells_of_alarms_and_of_a_missing_leader(
+@async_test
+async def test_status_reports_alarms_and_missing_leader(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with serving(tmp_path) as (member, client):
+    async with run_embedded_member(tmp_path) as (member, client):
         await client.call(ALARM, action=ACTIVATE, memberID=5, alarm=pb.NOSPACE)
         await client.call(ALARM, action=ACTIVATE, memberID=6, alarm=pb.CORRUPT)
         member.server.state.alarms.activate(7, 9)  # type: ignore[arg-type] # of a later version
@@ -85,34 +89,34 @@ async def test_status_tells_of_alarms_and_of_a_missing_leader(
 # Alarm
 
 
-@story
-async def test_alarms_are_raised_listed_and_taken_back(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (_, client):
+@async_test
+async def test_alarms_are_activated_listed_and_deactivated(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (_, client):
 
-        async def send(**fields: Any) -> list[tuple[int, int]]:
+        async def call_alarm(**fields: Any) -> list[tuple[int, int]]:
             response = await client.call(ALARM, **fields)
             assert response.header.revision == 1
             return [(alarm.memberID, alarm.alarm) for alarm in response.alarms]
 
-        assert await send() == []
-        assert await send(action=ACTIVATE, memberID=5, alarm=pb.NOSPACE) == [(5, pb.NOSPACE)]
-        assert await client.error(PUT, key=b"k") == status(errors.NoSpace)
-        assert await send(action=ACTIVATE, memberID=5, alarm=pb.CORRUPT) == [(5, pb.CORRUPT)]
-        assert await client.error(PUT, key=b"k") == status(errors.Corrupt)
-        assert await send() == [(5, pb.NOSPACE), (5, pb.CORRUPT)]
-        assert await send(alarm=pb.CORRUPT) == [(5, pb.CORRUPT)]
+        assert await call_alarm() == []
+        assert await call_alarm(action=ACTIVATE, memberID=5, alarm=pb.NOSPACE) == [(5, pb.NOSPACE)]
+        assert await client.expect_error(PUT, key=b"k") == to_grpc_status(errors.NoSpace)
+        assert await call_alarm(action=ACTIVATE, memberID=5, alarm=pb.CORRUPT) == [(5, pb.CORRUPT)]
+        assert await client.expect_error(PUT, key=b"k") == to_grpc_status(errors.Corrupt)
+        assert await call_alarm() == [(5, pb.NOSPACE), (5, pb.CORRUPT)]
+        assert await call_alarm(alarm=pb.CORRUPT) == [(5, pb.CORRUPT)]
         assert (await client.call(RANGE, key=b"k")).count == 0  # reads go on
         for alarm in (pb.CORRUPT, pb.NOSPACE):
-            assert await send(action=DEACTIVATE, memberID=5, alarm=alarm) == [(5, alarm)]
+            assert await call_alarm(action=DEACTIVATE, memberID=5, alarm=alarm) == [(5, alarm)]
         assert await client.put(b"k") == 2
 
 
 # Defragment
 
 
-@story
-async def test_the_file_shrinks_while_requests_are_served(tmp_path: Path) -> None:
-    async with serving(tmp_path, backend_batch_interval=0.01) as (member, client):
+@async_test
+async def test_defragment_shrinks_file_while_serving_requests(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path, backend_batch_interval=0.01) as (member, client):
         for _ in range(3):
             for number in range(40):
                 await client.put(b"k%d" % number, bytes(100_000))
@@ -121,19 +125,19 @@ async def test_the_file_shrinks_while_requests_are_served(tmp_path: Path) -> Non
         before = await client.call(STATUS)
         failpoint.enable("defragBeforeRename", "1*sleep(50)")
         try:
-            work = asyncio.ensure_future(client.call(DEFRAGMENT))
+            defrag_task = asyncio.ensure_future(client.call(DEFRAGMENT))
             served = 0
-            shown = set()
-            while not work.done():
+            gauge_values = set()
+            while not defrag_task.done():
                 await client.put(b"during")
-                shown.add(member.telemetry.disk.defragging.read())
+                gauge_values.add(member.telemetry.disk.defragging.read())
                 assert (await client.call(RANGE, key=b"k7")).kvs[0].value == bytes(100_000)
                 served += 1
-            assert await work == pb.DefragmentResponse()
+            assert await defrag_task == pb.DefragmentResponse()
         finally:
             failpoint.disable("defragBeforeRename")
         assert served
-        assert 1 in shown
+        assert 1 in gauge_values
         assert member.telemetry.disk.defragging.read() == 0
         after = await client.call(STATUS)
         assert after.dbSize < before.dbSize / 2
@@ -143,17 +147,17 @@ async def test_the_file_shrinks_while_requests_are_served(tmp_path: Path) -> Non
         assert not member.server.failure.done()
 
 
-@story
-async def test_a_failed_defragmentation_is_told_and_changes_nothing(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (member, client):
+@async_test
+async def test_failed_defragmentation_returns_error_and_changes_nothing(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (member, client):
         await client.put(b"k")
         failpoint.enable("defragOpenFileError", 'return("no room")')
         try:
-            code, text = await client.error(DEFRAGMENT)
+            code, message = await client.expect_error(DEFRAGMENT)
         finally:
             failpoint.disable("defragOpenFileError")
         assert code is Code.UNKNOWN
-        assert "no room" in text
+        assert "no room" in message
         assert await client.put(b"k") == 3
         assert not member.server.failure.done()
 
@@ -161,16 +165,16 @@ async def test_a_failed_defragmentation_is_told_and_changes_nothing(tmp_path: Pa
 # Hashes
 
 
-@story
-async def test_hash_covers_the_whole_database(tmp_path: Path) -> None:
-    config = config_of(tmp_path)
-    async with member_on(config) as (_, client):
+@async_test
+async def test_database_hash_changes_after_write(tmp_path: Path) -> None:
+    config = make_member_config(tmp_path)
+    async with run_member_with_config(config) as (_, client):
         first = await client.call(HASH)
         assert first.header.revision == 1
         await client.put(b"k")
         second = await client.call(HASH)
         assert second.hash != first.hash
-    async with member_on(config) as (_, client):
+    async with run_member_with_config(config) as (_, client):
         assert await client.put(b"k") == 3
 
 
@@ -178,61 +182,71 @@ async def test_hash_covers_the_whole_database(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", ["/etcdserverpb.Auth/AuthDisable", "/etcdserverpb.Auth/RoleList"])
-@story
-async def test_no_message_at_all_for_a_request_without_fields(tmp_path: Path, path: str) -> None:
+@async_test
+async def test_malformed_body_is_rejected_for_request_without_fields(
+    tmp_path: Path, path: str
+) -> None:
     """Such as a field with the number 0. An etcd that found one in the log would end."""
-    async with serving(tmp_path) as (_, client):
-        code, text = await client.raw_error(path, b"\x00\x01")
+    async with run_embedded_member(tmp_path) as (_, client):
+        code, message = await client.expect_raw_error(path, b"\x00\x01")
         assert code is Code.INTERNAL
-        assert text.startswith("grpc: error unmarshalling request: ")
+        assert message.startswith("grpc: error unmarshalling request: ")
 
 
 # Health
 
 
-async def watch_health(client: Client, service: str = "") -> Any:
+async def watch_health(client: MemberClient, service: str = "") -> Any:
     request = healthpb.HealthCheckRequest(service=service).SerializeToString()
-    return await server_stream(client, WATCH, request)
+    return await open_server_stream(client, HEALTH_WATCH_PATH, request)
 
 
-@story
-async def test_health_of_the_server_and_of_nothing_else(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (_, client):
-        assert (await client.call(CHECK)).status == Health.SERVING
-        listed = await client.call(LIST)
-        assert {name: s.status for name, s in listed.statuses.items()} == {"": Health.SERVING}
-        assert await client.error(CHECK, service="etcdserverpb.KV") == (
+@async_test
+async def test_health_is_reported_only_for_empty_service_name(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (_, client):
+        assert (await client.call(HEALTH_CHECK)).status == HealthResponse.SERVING
+        listed = await client.call(HEALTH_LIST)
+        assert {name: s.status for name, s in listed.statuses.items()} == {
+            "": HealthResponse.SERVING
+        }
+        assert await client.expect_error(HEALTH_CHECK, service="etcdserverpb.KV") == (
             Code.NOT_FOUND,
             "unknown service",
         )
         stream = await watch_health(client, "etcdserverpb.KV")
-        assert (await read(stream, Health)).status == Health.SERVICE_UNKNOWN
+        assert (
+            await read_stream_message(stream, HealthResponse)
+        ).status == HealthResponse.SERVICE_UNKNOWN
 
 
-@story
-async def test_watchers_of_health_are_told_of_changes_alone(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (member, client):
+@async_test
+async def test_health_watchers_are_notified_only_of_changes(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (member, client):
         stream = await watch_health(client)
-        assert (await read(stream, Health)).status == Health.SERVING
+        assert (await read_stream_message(stream, HealthResponse)).status == HealthResponse.SERVING
         health = member._health
-        for serving_now in (False, False, True):
-            health.set_serving(serving_now)
-        assert (await read(stream, Health)).status == Health.NOT_SERVING
-        assert (await read(stream, Health)).status == Health.SERVING
+        for is_serving in (False, False, True):
+            health.set_serving(is_serving)
+        assert (
+            await read_stream_message(stream, HealthResponse)
+        ).status == HealthResponse.NOT_SERVING
+        assert (await read_stream_message(stream, HealthResponse)).status == HealthResponse.SERVING
         stream.cancel()
-        await client.call(CHECK)
+        await client.call(HEALTH_CHECK)
         assert not health._watchers
 
 
-@story
-async def test_a_member_that_stops_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvorum.member.api.listeners.DRAIN_SECONDS", 0.1)
-    config = config_of(tmp_path)
-    member, client = await started(config)
+@async_test
+async def test_stopping_member_reports_not_serving(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvorum.member.api.listeners.DRAIN_TIMEOUT_SECONDS", 0.1)
+    config = make_member_config(tmp_path)
+    member, client = await start_member_and_client(config)
     stream = await watch_health(client)
-    assert (await read(stream, Health)).status == Health.SERVING
-    stopping = asyncio.ensure_future(member.stop())
-    assert (await read(stream, Health)).status == Health.NOT_SERVING
-    await stopping
-    assert (await ending(stream))[0] is Code.UNAVAILABLE
+    assert (await read_stream_message(stream, HealthResponse)).status == HealthResponse.SERVING
+    stop_task = asyncio.ensure_future(member.stop())
+    assert (await read_stream_message(stream, HealthResponse)).status == HealthResponse.NOT_SERVING
+    await stop_task
+    assert (await wait_for_stream_end(stream))[0] is Code.UNAVAILABLE
     await client.close()

@@ -12,106 +12,121 @@ from kvorum.common import errors
 from kvorum.common.errors import Code, EtcdError
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.server.cluster import cluster_work
-from tests.harness.embedded import Client, serving, status, story
-from tests.harness.rpc import DOWNGRADE, MEMBER_LIST, MOVE_LEADER, STATUS, Rpc, rpc_of
-
-ADD, REMOVE, UPDATE, PROMOTE = (
-    rpc_of("Cluster", f"Member{name}") for name in ("Add", "Remove", "Update", "Promote")
+from tests.harness.embedded import MemberClient, async_test, run_embedded_member, to_grpc_status
+from tests.harness.rpc import (
+    DOWNGRADE,
+    MEMBER_LIST,
+    MOVE_LEADER,
+    STATUS,
+    RpcMethod,
+    make_rpc_method,
 )
-LATE = ["http://127.0.0.1:1"]
+
+MEMBER_ADD, MEMBER_REMOVE, MEMBER_UPDATE, MEMBER_PROMOTE = (
+    make_rpc_method("Cluster", f"Member{name}") for name in ("Add", "Remove", "Update", "Promote")
+)
+UPDATED_PEER_URLS = ["http://127.0.0.1:1"]
 
 
-async def own(client: Client) -> pb.Member:
+async def get_only_member(client: MemberClient) -> pb.Member:
     (member,) = (await client.call(MEMBER_LIST)).members
     return member  # type: ignore[no-any-return]
 
 
-@story
-async def test_a_learner_comes_and_goes(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (_, client):
-        me = await own(client)
+@async_test
+async def test_learner_is_added_updated_and_removed(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (_, client):
+        voter = await get_only_member(client)
         added = await client.call(
-            ADD, peerURLs=["http://127.0.0.1:2", " http://127.0.0.1:1"], isLearner=True
+            MEMBER_ADD, peerURLs=["http://127.0.0.1:2", " http://127.0.0.1:1"], isLearner=True
         )
         assert list(added.member.peerURLs) == ["http://127.0.0.1:1", "http://127.0.0.1:2"]
         assert added.member.isLearner
         assert (added.member.name, list(added.member.clientURLs)) == ("", [])
         assert sorted(m.ID for m in added.members) == [m.ID for m in added.members]
-        assert {m.ID for m in added.members} == {me.ID, added.member.ID}
+        assert {m.ID for m in added.members} == {voter.ID, added.member.ID}
         listed = (await client.call(MEMBER_LIST, linearizable=True)).members
         assert list(listed) == list(added.members)
-        head = added.header
-        assert (head.member_id, head.revision, head.raft_term) == (me.ID, 0, 2)
-        updated = await client.call(UPDATE, ID=added.member.ID, peerURLs=LATE)
+        header = added.header
+        assert (header.member_id, header.revision, header.raft_term) == (voter.ID, 0, 2)
+        updated = await client.call(MEMBER_UPDATE, ID=added.member.ID, peerURLs=UPDATED_PEER_URLS)
         learner = next(m for m in updated.members if m.ID == added.member.ID)
-        assert (list(learner.peerURLs), learner.isLearner) == (LATE, True)
-        removed = await client.call(REMOVE, ID=added.member.ID)
-        assert list(removed.members) == [me]
+        assert (list(learner.peerURLs), learner.isLearner) == (UPDATED_PEER_URLS, True)
+        removed = await client.call(MEMBER_REMOVE, ID=added.member.ID)
+        assert list(removed.members) == [voter]
 
 
 @pytest.mark.parametrize(
     ("method", "fields", "error"),
     [
-        (ADD, {}, errors.MemberBadURLs),
-        (ADD, {"peerURLs": ["late"]}, errors.MemberBadURLs),
-        (ADD, {"peerURLs": ["http://a:1/b"]}, errors.MemberBadURLs),
-        (ADD, {"peerURLs": ["taken"]}, errors.PeerURLExist),
-        (ADD, {"peerURLs": ["http://127.0.0.1:2"], "isLearner": True}, errors.TooManyLearners),
-        (REMOVE, {"ID": 1}, errors.MemberNotFound),
-        (REMOVE, {"ID": "me"}, errors.MemberNotEnoughStarted),
-        (UPDATE, {"ID": 1, "peerURLs": LATE}, errors.MemberNotFound),
-        (UPDATE, {"ID": "learner", "peerURLs": ["taken"]}, errors.PeerURLExist),
-        (UPDATE, {"ID": "learner"}, errors.MemberBadURLs),
-        (PROMOTE, {"ID": 1}, errors.MemberNotFound),
-        (PROMOTE, {"ID": "me"}, errors.MemberNotLearner),
-        (PROMOTE, {"ID": "learner"}, errors.LearnerNotReady),
+        (MEMBER_ADD, {}, errors.MemberBadURLs),
+        (MEMBER_ADD, {"peerURLs": ["late"]}, errors.MemberBadURLs),
+        (MEMBER_ADD, {"peerURLs": ["http://a:1/b"]}, errors.MemberBadURLs),
+        (MEMBER_ADD, {"peerURLs": ["taken"]}, errors.PeerURLExist),
+        (
+            MEMBER_ADD,
+            {"peerURLs": ["http://127.0.0.1:2"], "isLearner": True},
+            errors.TooManyLearners,
+        ),
+        (MEMBER_REMOVE, {"ID": 1}, errors.MemberNotFound),
+        (MEMBER_REMOVE, {"ID": "me"}, errors.MemberNotEnoughStarted),
+        (MEMBER_UPDATE, {"ID": 1, "peerURLs": UPDATED_PEER_URLS}, errors.MemberNotFound),
+        (MEMBER_UPDATE, {"ID": "learner", "peerURLs": ["taken"]}, errors.PeerURLExist),
+        (MEMBER_UPDATE, {"ID": "learner"}, errors.MemberBadURLs),
+        (MEMBER_PROMOTE, {"ID": 1}, errors.MemberNotFound),
+        (MEMBER_PROMOTE, {"ID": "me"}, errors.MemberNotLearner),
+        (MEMBER_PROMOTE, {"ID": "learner"}, errors.LearnerNotReady),
         (MOVE_LEADER, {"targetID": 1}, errors.BadLeaderTransferee),
         (MOVE_LEADER, {"targetID": "learner"}, errors.BadLeaderTransferee),
     ],
 )
-@story
-async def test_refusals(
-    tmp_path: Path, method: Rpc, fields: dict[str, Any], error: type[EtcdError]
+@async_test
+async def test_invalid_membership_requests_are_rejected(
+    tmp_path: Path, method: RpcMethod, fields: dict[str, Any], error: type[EtcdError]
 ) -> None:
-    async with serving(tmp_path) as (_, client):
-        me = await own(client)
-        learner = await client.call(ADD, peerURLs=["http://127.0.0.1:3"], isLearner=True)
-        known = {"me": me.ID, "learner": learner.member.ID}
-        filled = {
-            name: list(me.peerURLs) if value == ["taken"] else known.get(str(value), value)
+    async with run_embedded_member(tmp_path) as (_, client):
+        voter = await get_only_member(client)
+        learner = await client.call(MEMBER_ADD, peerURLs=["http://127.0.0.1:3"], isLearner=True)
+        member_ids = {"me": voter.ID, "learner": learner.member.ID}
+        resolved_fields = {
+            name: list(voter.peerURLs) if value == ["taken"] else member_ids.get(str(value), value)
             for name, value in fields.items()
         }
         before = (await client.call(MEMBER_LIST)).members
-        assert await client.error(method, **filled) == status(error)
+        assert await client.expect_error(method, **resolved_fields) == to_grpc_status(error)
         assert (await client.call(MEMBER_LIST)).members == before
         await client.put(b"k")
 
 
-@story
-async def test_more_learners_where_the_flag_allows_them(tmp_path: Path) -> None:
-    async with serving(tmp_path, max_learners=2) as (_, client):
+@async_test
+async def test_max_learners_flag_raises_learner_limit(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path, max_learners=2) as (_, client):
         for port in (1, 2):
-            await client.call(ADD, peerURLs=[f"http://l:{port}"], isLearner=True)
-        refused = await client.error(ADD, peerURLs=["http://127.0.0.1:4"], isLearner=True)
-        assert refused == status(errors.TooManyLearners)
+            await client.call(MEMBER_ADD, peerURLs=[f"http://l:{port}"], isLearner=True)
+        error = await client.expect_error(
+            MEMBER_ADD, peerURLs=["http://127.0.0.1:4"], isLearner=True
+        )
+        assert error == to_grpc_status(errors.TooManyLearners)
 
 
 # Downgrade
 
 
-@story
-async def test_a_downgrade_and_its_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cluster_work, "INTERVAL", 0.05)
-    async with serving(tmp_path) as (member, client):
+@async_test
+async def test_downgrade_is_enabled_and_canceled(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster_work, "VERSION_CHECK_INTERVAL_SECONDS", 0.05)
+    async with run_embedded_member(tmp_path) as (member, client):
         validate, enable, cancel = (
             getattr(pb.DowngradeRequest, name) for name in ("VALIDATE", "ENABLE", "CANCEL")
         )
-        reply = await client.call(DOWNGRADE, action=validate, version="3.6")
-        assert (reply.version, reply.header.revision) == ("3.7", 1)
+        response = await client.call(DOWNGRADE, action=validate, version="3.6")
+        assert (response.version, response.header.revision) == ("3.7", 1)
         assert (await client.call(DOWNGRADE, action=cancel)).version == "3.7"
         assert (await client.call(DOWNGRADE, action=enable, version="3.6.0")).version == "3.7"
-        running = await client.call(STATUS)
-        assert (running.downgradeInfo.enabled, running.downgradeInfo.targetVersion) == (
+        member_status = await client.call(STATUS)
+        assert (member_status.downgradeInfo.enabled, member_status.downgradeInfo.targetVersion) == (
             True,
             "3.6.0",
         )
@@ -127,18 +142,18 @@ async def test_a_downgrade_and_its_end(tmp_path: Path, monkeypatch: pytest.Monke
 @pytest.mark.parametrize(
     ("action", "version", "expected"),
     [
-        (0, "", status(errors.WrongDowngradeVersionFormat)),
-        (1, "six", status(errors.WrongDowngradeVersionFormat)),
-        (0, "3.5", status(errors.InvalidDowngradeTargetVersion)),
-        (1, "3.7.0", status(errors.InvalidDowngradeTargetVersion)),
+        (0, "", to_grpc_status(errors.WrongDowngradeVersionFormat)),
+        (1, "six", to_grpc_status(errors.WrongDowngradeVersionFormat)),
+        (0, "3.5", to_grpc_status(errors.InvalidDowngradeTargetVersion)),
+        (1, "3.7.0", to_grpc_status(errors.InvalidDowngradeTargetVersion)),
         (7, "3.6", (Code.UNKNOWN, "etcdserver: unknown method")),
     ],
 )
-@story
-async def test_downgrades_that_are_refused(
+@async_test
+async def test_invalid_downgrades_are_rejected(
     tmp_path: Path, action: int, version: str, expected: tuple[Code, str]
 ) -> None:
-    async with serving(tmp_path) as (member, client):
+    async with run_embedded_member(tmp_path) as (member, client):
         await client.put(b"k")
-        assert await client.error(DOWNGRADE, action=action, version=version) == expected
+        assert await client.expect_error(DOWNGRADE, action=action, version=version) == expected
         assert member.server.state.cluster.downgrade_target == ""

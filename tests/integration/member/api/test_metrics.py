@@ -12,26 +12,26 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from kvorum.common.h2.server.http import HttpRequest, HttpResponse
-from kvorum.common.instruments import MAX_CHILDREN, Histogram, Registry, exponential
-from kvorum.common.telemetry import Telemetry
+from kvorum.common.instruments import MAX_CHILDREN, Histogram, MetricRegistry, exponential_buckets
+from kvorum.common.telemetry import MemberMetrics
 from kvorum.member.api.http.metrics import (
-    Exposition,
-    MetricsPage,
-    TelemetryCollector,
-    go_float,
-    process_registry,
+    MetricsHandler,
+    PrometheusCollector,
+    PrometheusTextRenderer,
+    build_process_metrics,
+    format_go_float,
 )
 
 ETCD_METRICS: list[dict[str, Any]] = json.loads(
     (Path(__file__).parent / "etcd_metrics.json").read_text()
 )
-LIBRARY_FAMILIES = {
+GRPC_FAMILIES = {
     "grpc_server_started_total",
     "grpc_server_handled_total",
     "grpc_server_msg_received_total",
     "grpc_server_msg_sent_total",
 }
-OWN_AT_START = {
+KVORUM_STARTUP_FAMILIES = {
     "kvorum_damaged_records_repaired_total",
     "kvorum_members_agreed_timestamp_seconds",
     "kvorum_memory_budget_bytes",
@@ -41,7 +41,7 @@ OWN_AT_START = {
     "kvorum_disk_free_bytes",
     "kvorum_server_failures_total",
 }
-OWN_FAMILIES = OWN_AT_START | {
+KVORUM_FAMILIES = KVORUM_STARTUP_FAMILIES | {
     "kvorum_certificate_expiry_timestamp_seconds",
     "kvorum_memory_budget_used_bytes",
     "kvorum_peer_clock_difference_seconds",
@@ -59,21 +59,21 @@ PROCESS_FAMILIES = {
 }
 
 
-def scrape(telemetry: Telemetry, query: str = "") -> str:
-    sent = HttpRequest("GET", "/metrics", query, [], b"", "1.1")
-    response = MetricsPage(telemetry).handle(sent)
+def scrape_metrics(telemetry: MemberMetrics, query: str = "") -> str:
+    request = HttpRequest("GET", "/metrics", query, [], b"", "1.1")
+    response = MetricsHandler(telemetry).handle(request)
     assert isinstance(response, HttpResponse)
     assert isinstance(response.body, bytes)
     return response.body.decode()
 
 
-def families(text: str) -> set[str]:
+def parse_family_names(text: str) -> set[str]:
     return {line.split()[2] for line in text.splitlines() if line.startswith("# TYPE ")}
 
 
 @pytest.mark.parametrize("row", ETCD_METRICS, ids=lambda row: row["name"])
-def test_is_declared_as_in_etcd(row: dict[str, Any]) -> None:
-    declared = {family.name: family for family in Telemetry().registry}
+def test_metric_declaration_matches_etcd(row: dict[str, Any]) -> None:
+    declared = {family.name: family for family in MemberMetrics().registry}
     family = declared[row["name"]]
     assert family.kind == row["type"]
     assert sorted(family.labels) == sorted(row["labels"])
@@ -81,56 +81,59 @@ def test_is_declared_as_in_etcd(row: dict[str, Any]) -> None:
     assert (len(family.children()) == 1) == row["at_start"]
 
 
-def test_declares_nothing_else() -> None:
-    names = {family.name for family in Telemetry().registry}
-    assert names - {row["name"] for row in ETCD_METRICS} == LIBRARY_FAMILIES | OWN_FAMILIES
+def test_no_unexpected_metrics_are_declared() -> None:
+    names = {family.name for family in MemberMetrics().registry}
+    assert names - {row["name"] for row in ETCD_METRICS} == GRPC_FAMILIES | KVORUM_FAMILIES
 
 
 @pytest.mark.parametrize(
     "row", [row for row in ETCD_METRICS if row["buckets"]], ids=lambda row: row["name"]
 )
-def test_has_etcd_s_buckets(row: dict[str, Any]) -> None:
-    declared = {family.name: family for family in Telemetry().registry}
+def test_histogram_buckets_match_etcd(row: dict[str, Any]) -> None:
+    declared = {family.name: family for family in MemberMetrics().registry}
     family = cast(Any, declared[row["name"]])
     child = family.with_labels(*("x" for _ in family.labels))
     assert isinstance(child, Histogram)
-    assert child.bounds == exponential(**row["buckets"])
+    assert child.bounds == exponential_buckets(**row["buckets"])
 
 
-def test_handling_times_are_extensive() -> None:
-    names = {family.name for family in Telemetry(extensive=True).registry}
+def test_extensive_metrics_include_grpc_handling_time() -> None:
+    names = {family.name for family in MemberMetrics(extensive=True).registry}
     assert "grpc_server_handling_seconds" in names
 
 
-def test_a_scrape_has_every_family_that_etcd_has_at_the_start() -> None:
+def test_first_scrape_includes_all_etcd_startup_families() -> None:
     expected = {row["name"] for row in ETCD_METRICS if row["at_start"]}
-    text = scrape(Telemetry())
-    page = {
+    text = scrape_metrics(MemberMetrics())
+    handler_families = {
         "promhttp_metric_handler_requests_total",
         "promhttp_metric_handler_requests_in_flight",
     }
-    assert families(text) == expected | PROCESS_FAMILIES | page | OWN_AT_START
+    assert (
+        parse_family_names(text)
+        == expected | PROCESS_FAMILIES | handler_families | KVORUM_STARTUP_FAMILIES
+    )
 
 
-def test_followers_are_asked_at_the_scrape() -> None:
-    registry = Registry()
-    now: dict[tuple[str, ...], float] = {("1",): 1}
-    registry.gauges("a", "A.", "x").follow(lambda: now)
-    registry.gauge("b", "B.").follow(lambda: len(now))
-    page = Exposition([registry])
-    assert b'a{x="1"} 1\n' in page.render()
-    now.clear()
-    now["2",] = 5
-    now["3",] = 6
-    text = page.render()
+def test_gauge_callbacks_run_at_scrape_time() -> None:
+    registry = MetricRegistry()
+    values: dict[tuple[str, ...], float] = {("1",): 1}
+    registry.gauge_family("a", "A.", "x").set_function(lambda: values)
+    registry.gauge("b", "B.").set_function(lambda: len(values))
+    exposition = PrometheusTextRenderer([registry])
+    assert b'a{x="1"} 1\n' in exposition.render()
+    values.clear()
+    values["2",] = 5
+    values["3",] = 6
+    text = exposition.render()
     assert b'a{x="2"} 5\na{x="3"} 6\n' in text
     assert b'x="1"' not in text
     assert text.endswith(b"b 2\n")
 
 
 def test_label_sets_are_bounded() -> None:
-    registry = Registry()
-    family = registry.counters("a_total", "A.", "from_a_client")
+    registry = MetricRegistry()
+    family = registry.counter_family("a_total", "A.", "from_a_client")
     for number in range(MAX_CHILDREN + 50):
         family.with_labels(str(number)).value += 1
     children = dict(family.children())
@@ -138,11 +141,11 @@ def test_label_sets_are_bounded() -> None:
     assert children["other",].value == 50
 
 
-def test_picks_families_by_name() -> None:
-    telemetry = Telemetry()
+def test_name_parameter_filters_families() -> None:
+    telemetry = MemberMetrics()
     query = "name[]=etcd_mvcc_put_total&name%5B%5D=etcd_mvcc_hash_duration_seconds_sum"
-    text = scrape(telemetry, query)
-    assert families(text) == {"etcd_mvcc_put_total", "etcd_mvcc_hash_duration_seconds"}
+    text = scrape_metrics(telemetry, query)
+    assert parse_family_names(text) == {"etcd_mvcc_put_total", "etcd_mvcc_hash_duration_seconds"}
 
 
 @pytest.mark.parametrize(
@@ -159,12 +162,12 @@ def test_picks_families_by_name() -> None:
         (52.4288, "52.4288"),
     ],
 )
-def test_bounds_are_written_as_go_does(value: float, text: str) -> None:
-    assert go_float(value) == text
+def test_bucket_bounds_use_go_float_format(value: float, text: str) -> None:
+    assert format_go_float(value) == text
 
 
-def test_process_metrics_tell_the_truth() -> None:
-    text = Exposition([process_registry()]).render().decode()
+def test_process_metrics_are_accurate() -> None:
+    text = PrometheusTextRenderer([build_process_metrics()]).render().decode()
     values = {
         sample.name: sample.value
         for family in text_string_to_metric_families(text)
@@ -174,21 +177,23 @@ def test_process_metrics_tell_the_truth() -> None:
     assert abs(values["process_cpu_seconds_total"] - sum(os.times()[:2])) < 5
     assert 3 <= values["process_open_fds"] < values["process_max_fds"]
     assert values["process_resident_memory_bytes"] > 5e6
-    reference = prometheus_client.ProcessCollector(registry=None)
-    theirs = {sample.name: sample.value for one in reference.collect() for sample in one.samples}
-    started = theirs["process_start_time_seconds"]
-    assert values["process_start_time_seconds"] == pytest.approx(started, abs=2)
-    rss = theirs["process_resident_memory_bytes"]
+    collector = prometheus_client.ProcessCollector(registry=None)
+    expected = {
+        sample.name: sample.value for family in collector.collect() for sample in family.samples
+    }
+    start_time = expected["process_start_time_seconds"]
+    assert values["process_start_time_seconds"] == pytest.approx(start_time, abs=2)
+    rss = expected["process_resident_memory_bytes"]
     assert values["process_resident_memory_bytes"] == pytest.approx(rss, rel=0.2)
 
 
-def test_collector_gives_a_program_s_registry_the_same() -> None:
-    telemetry = Telemetry()
+def test_collector_exports_metrics_to_application_registry() -> None:
+    telemetry = MemberMetrics()
     telemetry.mvcc.puts.value += 4
     telemetry.disk.wal_fsync.observe(0.003)
-    telemetry.cluster.version.follow(lambda: {("3.7",): 1})
+    telemetry.cluster.version.set_function(lambda: {("3.7",): 1})
     registry = prometheus_client.CollectorRegistry()
-    registry.register(TelemetryCollector(telemetry.registry))
+    registry.register(PrometheusCollector(telemetry.registry))
     assert registry.get_sample_value("etcd_mvcc_put_total") == 4
     assert registry.get_sample_value("etcd_cluster_version", {"cluster_version": "3.7"}) == 1
     fsync = "etcd_disk_wal_fsync_duration_seconds"

@@ -12,103 +12,121 @@ import pytest
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
 from kvorum.member.api.profiles import profile as profiles
-from kvorum.member.api.profiles.cpu import watch
-from kvorum.member.api.profiles.heap import count_objects
-from kvorum.member.api.profiles.pprof import as_pprof
-from kvorum.member.api.profiles.profile import OTHERS, Frame, Profile
+from kvorum.member.api.profiles.cpu import record_cpu_profile
+from kvorum.member.api.profiles.heap import record_heap_profile
+from kvorum.member.api.profiles.pprof import encode_pprof
+from kvorum.member.api.profiles.profile import OVERFLOW_STACK, Profile, StackFrame
 
-MAIN, WORK, REST = Frame("main", "m.py", 3), Frame("<work>", "w.py", 7), Frame("rest")
+MAIN_FRAME, WORK_FRAME, IDLE_FRAME = (
+    StackFrame("main", "m.py", 3),
+    StackFrame("<work>", "w.py", 7),
+    StackFrame("rest"),
+)
 
 
 @pytest.fixture
-def made() -> Profile:
+def sample_profile() -> Profile:
     profile = Profile("samples", "cpu", "nanoseconds", seconds=2.0, period=10_000_000)
-    profile.add((MAIN, WORK), 3, 1_500_000_000)
-    profile.add((MAIN,), 1, 500_000_000)
-    profile.add((MAIN, WORK), 1, 1_000_000_000)
+    profile.add((MAIN_FRAME, WORK_FRAME), 3, 1_500_000_000)
+    profile.add((MAIN_FRAME,), 1, 500_000_000)
+    profile.add((MAIN_FRAME, WORK_FRAME), 1, 1_000_000_000)
     return profile
 
 
 @pytest.fixture
-def busy() -> Iterator[threading.Event]:
-    """A thread at work in `spin`, and one that waits in `rest`, until the event is set."""
-    end = threading.Event()
+def busy_and_idle_threads() -> Iterator[threading.Event]:
+    """A thread at work in `burn_cpu`, and one that waits in `wait_for_stop`, until the event is set."""
+    stop = threading.Event()
 
-    def spin() -> None:
-        while not end.is_set():
+    def burn_cpu() -> None:
+        while not stop.is_set():
             sum(range(100))
 
-    def rest() -> None:
-        end.wait()
+    def wait_for_stop() -> None:
+        stop.wait()
 
-    threads = [threading.Thread(target=work) for work in (spin, rest)]
+    threads = [threading.Thread(target=target) for target in (burn_cpu, wait_for_stop)]
     for thread in threads:
         thread.start()
-    yield end
-    end.set()
+    yield stop
+    stop.set()
     for thread in threads:
         thread.join()
 
 
-def test_processor_time_is_that_of_threads_at_work(busy: threading.Event) -> None:
-    found = watch(0.3, threading.Event())
-    total = sum(amount for _, amount in found.stacks.values())
+def test_cpu_time_is_attributed_to_busy_threads(busy_and_idle_threads: threading.Event) -> None:
+    profile = record_cpu_profile(0.3, threading.Event())
+    total = sum(amount for _, amount in profile.stacks.values())
     by_function: dict[str, int] = {}
-    for stack, (_, amount) in found.stacks.items():
+    for stack, (_, amount) in profile.stacks.items():
         for name in {frame.name.rpartition(".")[2] for frame in stack}:
             by_function[name] = by_function.get(name, 0) + amount
     assert by_function["spin"] > 0.8 * total > 0
     assert by_function.get("rest", 0) < 0.05 * total
 
 
-def test_a_profile_ends_when_nobody_wants_it() -> None:
+def test_cpu_profile_stops_when_canceled() -> None:
     stop = threading.Event()
     stop.set()
-    assert watch(300.0, stop).seconds < 100
+    assert record_cpu_profile(300.0, stop).seconds < 100
 
 
-def test_memory_by_type(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heap_profile_groups_memory_by_type(monkeypatch: pytest.MonkeyPatch) -> None:
     class Marker:
         def __init__(self, content: bytes) -> None:
             self.content = content
 
     shared = bytes(1_000_000)
-    kept = [Marker(shared) for _ in range(500)]
+    markers = [Marker(shared) for _ in range(500)]
     # Earlier tests may have left so many objects that only a sample would be counted.
-    monkeypatch.setattr(gc, "get_objects", lambda generation: [] if generation else kept)
-    found = {stack[-1].name.rpartition(".")[2]: v for stack, v in count_objects().stacks.items()}
-    assert found["Marker"][0] == len(kept)
-    assert 990_000 <= found["bytes"][1] < 1_010_000, "what is shared counts once"
+    monkeypatch.setattr(gc, "get_objects", lambda generation: [] if generation else markers)
+    by_type = {
+        stack[-1].name.rpartition(".")[2]: v for stack, v in record_heap_profile().stacks.items()
+    }
+    assert by_type["Marker"][0] == len(markers)
+    assert 990_000 <= by_type["bytes"][1] < 1_010_000, "what is shared counts once"
 
 
 def test_stacks_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(profiles, "MAX_STACKS", 2)
     profile = Profile("", "", "")
     for number in range(5):
-        profile.add((Frame(str(number)),), 1, 10)
-    assert profile.stacks[OTHERS] == [3, 30]
+        profile.add((StackFrame(str(number)),), 1, 10)
+    assert profile.stacks[OVERFLOW_STACK] == [3, 30]
     assert len(profile.stacks) == 3
 
 
-def test_the_form_for_programs(made: Profile) -> None:
-    made.notes.append("half of it")
-    read = _message().FromString(gzip.decompress(as_pprof(made)))
-    texts = list(read.string_table)
-    functions = {one.id: (texts[one.name], texts[one.filename]) for one in read.function}
-    places = {one.id: functions[one.line[0].function_id] for one in read.location}
-    assert [(texts[one.type], texts[one.unit]) for one in read.sample_type] == [
+def test_profile_is_encoded_as_pprof(sample_profile: Profile) -> None:
+    sample_profile.comments.append("half of it")
+    decoded = _build_profile_message_class().FromString(
+        gzip.decompress(encode_pprof(sample_profile))
+    )
+    strings = list(decoded.string_table)
+    functions = {
+        function.id: (strings[function.name], strings[function.filename])
+        for function in decoded.function
+    }
+    locations = {
+        location.id: functions[location.line[0].function_id] for location in decoded.location
+    }
+    assert [
+        (strings[value_type.type], strings[value_type.unit]) for value_type in decoded.sample_type
+    ] == [
         ("samples", "count"),
         ("cpu", "nanoseconds"),
     ]
-    assert [([places[at] for at in one.location_id], list(one.value)) for one in read.sample] == [
+    assert [
+        ([locations[index] for index in sample.location_id], list(sample.value))
+        for sample in decoded.sample
+    ] == [
         ([("<work>", "w.py"), ("main", "m.py")], [4, 2_500_000_000]),
         ([("main", "m.py")], [1, 500_000_000]),
     ]
-    assert (read.duration_nanos, read.period, texts[0]) == (2_000_000_000, 10_000_000, "")
-    assert [texts[at] for at in read.comment] == ["half of it"]
+    assert (decoded.duration_nanos, decoded.period, strings[0]) == (2_000_000_000, 10_000_000, "")
+    assert [strings[index] for index in decoded.comment] == ["half of it"]
 
 
-FORMAT = {
+PPROF_SCHEMA = {
     "ValueType": ["type:1", "unit:2"],
     "Sample": ["location_id:1*", "value:2*"],
     "Line": ["function_id:1", "line:2"],
@@ -128,19 +146,19 @@ FORMAT = {
 """The part of pprof's profile.proto that is looked at. ``*`` is repeated; all else is an int64."""
 
 
-def _message() -> Any:
+def _build_profile_message_class() -> Any:
     file = descriptor_pb2.FileDescriptorProto(name="p.proto", package="p", syntax="proto3")
-    for name, fields in FORMAT.items():
+    for name, fields in PPROF_SCHEMA.items():
         message = file.message_type.add(name=name)
         for text in fields:
-            called, _, rest = text.partition(":")
-            number, star, kind = rest.partition("*")
-            field = message.field.add(name=called, number=int(number), label=3 if star else 1)
+            field_name, _, spec = text.partition(":")
+            number, star, type_name = spec.partition("*")
+            field = message.field.add(name=field_name, number=int(number), label=3 if star else 1)
             field.type = {"": field.TYPE_INT64, "str": field.TYPE_STRING}.get(
-                kind, field.TYPE_MESSAGE
+                type_name, field.TYPE_MESSAGE
             )
             if field.type == field.TYPE_MESSAGE:
-                field.type_name = f".p.{kind}"
+                field.type_name = f".p.{type_name}"
     pool = descriptor_pool.DescriptorPool()
     pool.Add(file)  # type: ignore[attr-defined]
     return message_factory.GetMessageClass(pool.FindMessageTypeByName("p.Profile"))

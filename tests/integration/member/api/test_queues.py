@@ -15,188 +15,200 @@ from kvorum.common.h2.core import RpcError
 from kvorum.common.pb import v3electionpb as electionpb
 from kvorum.embed import Member
 from kvorum.member.api.methods import METHODS
-from tests.harness.embedded import Client, ending, read, serving, story
-from tests.harness.rpc import LEASE_GRANT, LEASE_REVOKE, RANGE, Rpc
+from tests.harness.embedded import (
+    MemberClient,
+    async_test,
+    read_stream_message,
+    run_embedded_member,
+    wait_for_stream_end,
+)
+from tests.harness.rpc import LEASE_GRANT, LEASE_REVOKE, RANGE, RpcMethod
 
 
-def rpc(path: str) -> Rpc:
-    row = METHODS[path]
-    return Rpc(row.path, row.request, row.response)
+def make_rpc(path: str) -> RpcMethod:
+    method = METHODS[path]
+    return RpcMethod(method.path, method.request, method.response)
 
 
-LOCK, UNLOCK = rpc("/v3lockpb.Lock/Lock"), rpc("/v3lockpb.Lock/Unlock")
-CAMPAIGN = rpc("/v3electionpb.Election/Campaign")
-PROCLAIM = rpc("/v3electionpb.Election/Proclaim")
-LEADER = rpc("/v3electionpb.Election/Leader")
-RESIGN = rpc("/v3electionpb.Election/Resign")
-OBSERVE = "/v3electionpb.Election/Observe"
+LOCK, UNLOCK = make_rpc("/v3lockpb.Lock/Lock"), make_rpc("/v3lockpb.Lock/Unlock")
+CAMPAIGN = make_rpc("/v3electionpb.Election/Campaign")
+PROCLAIM = make_rpc("/v3electionpb.Election/Proclaim")
+LEADER = make_rpc("/v3electionpb.Election/Leader")
+RESIGN = make_rpc("/v3electionpb.Election/Resign")
+OBSERVE_PATH = "/v3electionpb.Election/Observe"
 
 
-async def lease(client: Client, number: int) -> int:
-    await client.call(LEASE_GRANT, ID=number, TTL=600)
-    return number
+async def grant_lease(client: MemberClient, lease_id: int) -> int:
+    await client.call(LEASE_GRANT, ID=lease_id, TTL=600)
+    return lease_id
 
 
-async def keys(client: Client, name: bytes) -> list[bytes]:
+async def list_queue_keys(client: MemberClient, name: bytes) -> list[bytes]:
     """In the order in which they were made."""
-    found = await client.call(RANGE, key=name + b"/", range_end=name + b"0")
-    return [kv.key for kv in sorted(found.kvs, key=lambda kv: kv.create_revision)]
+    response = await client.call(RANGE, key=name + b"/", range_end=name + b"0")
+    return [kv.key for kv in sorted(response.kvs, key=lambda kv: kv.create_revision)]
 
 
-async def until_waiting(client: Client, name: bytes, count: int) -> None:
+async def wait_for_queue_length(client: MemberClient, name: bytes, count: int) -> None:
     """Until so many keys stand in a queue."""
-    while len(await keys(client, name)) != count:  # noqa: ASYNC110 - it is the server's state
+    while len(await list_queue_keys(client, name)) != count:  # noqa: ASYNC110 - it is the server's state
         await asyncio.sleep(0.002)
 
 
-def begin(client: Client, method: Rpc, **fields: Any) -> asyncio.Task[Any]:
+def start_call(client: MemberClient, method: RpcMethod, **fields: Any) -> asyncio.Task[Any]:
     return asyncio.create_task(client.call(method, **fields))
 
 
-@story
-async def test_the_lock_goes_round_in_order(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (_, client):
-        waiting = []
-        for number in range(1, 6):
-            await lease(client, number)
-            waiting.append(begin(client, LOCK, name=b"l", lease=number))
-            await until_waiting(client, b"l", number)
-        for number, task in enumerate(waiting, 1):
-            got = await task
-            assert got.key == b"l/%x" % number
-            assert not any(later.done() for later in waiting[number:])
-            await client.call(UNLOCK, key=got.key)
-        assert await keys(client, b"l") == []
+@async_test
+async def test_lock_is_granted_in_request_order(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (_, client):
+        waiters = []
+        for lease_id in range(1, 6):
+            await grant_lease(client, lease_id)
+            waiters.append(start_call(client, LOCK, name=b"l", lease=lease_id))
+            await wait_for_queue_length(client, b"l", lease_id)
+        for lease_id, task in enumerate(waiters, 1):
+            lock = await task
+            assert lock.key == b"l/%x" % lease_id
+            assert not any(later.done() for later in waiters[lease_id:])
+            await client.call(UNLOCK, key=lock.key)
+        assert await list_queue_keys(client, b"l") == []
 
 
-@story
-async def test_who_holds_a_lock_gets_it_again(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (_, client):
-        await lease(client, 1)
+@async_test
+async def test_lock_holder_can_reacquire_lock(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (_, client):
+        await grant_lease(client, 1)
         first = await client.call(LOCK, name=b"l", lease=1)
         assert (await client.call(LOCK, name=b"l", lease=1)).key == first.key
 
 
-@story
-async def test_a_waiter_without_a_lease_never_gets_the_lock(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (_, client):
-        for number in (1, 2, 3):
-            await lease(client, number)
-        held = await client.call(LOCK, name=b"l", lease=1)
-        second = begin(client, LOCK, name=b"l", lease=2)
-        await until_waiting(client, b"l", 2)
-        third = begin(client, LOCK, name=b"l", lease=3)
-        await until_waiting(client, b"l", 3)
+@async_test
+async def test_waiter_with_revoked_lease_never_gets_lock(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (_, client):
+        for lease_id in (1, 2, 3):
+            await grant_lease(client, lease_id)
+        lock = await client.call(LOCK, name=b"l", lease=1)
+        second = start_call(client, LOCK, name=b"l", lease=2)
+        await wait_for_queue_length(client, b"l", 2)
+        third = start_call(client, LOCK, name=b"l", lease=3)
+        await wait_for_queue_length(client, b"l", 3)
         await client.call(LEASE_REVOKE, ID=2)
         with pytest.raises(RpcError, match="UNKNOWN: mutex: session is expired"):
             await second
         assert not third.done()
-        await client.call(UNLOCK, key=held.key)
+        await client.call(UNLOCK, key=lock.key)
         assert (await third).key == b"l/3"
 
 
-@story
-async def test_a_call_that_ends_leaves_the_queue(tmp_path: Path) -> None:
+@async_test
+async def test_aborted_call_leaves_queue(tmp_path: Path) -> None:
     """By a cancel, by a time-out and by a connection that is closed."""
-    async with serving(tmp_path) as (member, client):
-        await lease(client, 1)
-        held = await client.call(LOCK, name=b"l", lease=1)
-        other = client.another()
-        cancelled = begin(client, LOCK, name=b"l")
-        await until_waiting(client, b"l", 2)
-        closed = begin(other, LOCK, name=b"l")
-        await until_waiting(client, b"l", 3)
-        writer = await ask_by_http(member, "/v3/lock/lock", name="bA==")
-        await until_waiting(client, b"l", 4)
+    async with run_embedded_member(tmp_path) as (member, client):
+        await grant_lease(client, 1)
+        lock = await client.call(LOCK, name=b"l", lease=1)
+        other_client = client.new_connection()
+        canceled = start_call(client, LOCK, name=b"l")
+        await wait_for_queue_length(client, b"l", 2)
+        closed = start_call(other_client, LOCK, name=b"l")
+        await wait_for_queue_length(client, b"l", 3)
+        writer = await send_http_request(member, "/v3/lock/lock", name="bA==")
+        await wait_for_queue_length(client, b"l", 4)
         with pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):
-            await begin(client, LOCK, name=b"l", timeout=0.2)
-        cancelled.cancel()
+            await start_call(client, LOCK, name=b"l", timeout=0.2)
+        canceled.cancel()
         writer.close()
-        await other.close()
-        await until_waiting(client, b"l", 1)
-        assert await keys(client, b"l") == [held.key]
-        await asyncio.gather(cancelled, closed, return_exceptions=True)
+        await other_client.close()
+        await wait_for_queue_length(client, b"l", 1)
+        assert await list_queue_keys(client, b"l") == [lock.key]
+        await asyncio.gather(canceled, closed, return_exceptions=True)
 
 
-@story
-async def test_a_call_that_ends_while_its_key_is_made(tmp_path: Path) -> None:
+@async_test
+async def test_call_canceled_during_key_creation_leaves_no_key(tmp_path: Path) -> None:
     """At any moment between its arrival and its place in the queue."""
-    async with serving(tmp_path) as (_, client):
-        await lease(client, 1)
-        held = await client.call(LOCK, name=b"l", lease=1)
-        moments = random.Random(1)
-        begun = [begin(client, LOCK, name=b"l") for _ in range(100)]
-        for each in moments.sample(begun, len(begun)):
-            await asyncio.sleep(moments.choice((0, 0, 0.0003)))
-            each.cancel()
-        await asyncio.gather(*begun, return_exceptions=True)
-        await lease(client, 2)  # in the log behind all that was asked before
-        await until_waiting(client, b"l", 1)
-        assert await keys(client, b"l") == [held.key]
+    async with run_embedded_member(tmp_path) as (_, client):
+        await grant_lease(client, 1)
+        lock = await client.call(LOCK, name=b"l", lease=1)
+        rng = random.Random(1)
+        tasks = [start_call(client, LOCK, name=b"l") for _ in range(100)]
+        for task in rng.sample(tasks, len(tasks)):
+            await asyncio.sleep(rng.choice((0, 0, 0.0003)))
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await grant_lease(client, 2)  # in the log behind all that was asked before
+        await wait_for_queue_length(client, b"l", 1)
+        assert await list_queue_keys(client, b"l") == [lock.key]
 
 
-async def ask_by_http(member: Member, path: str, **fields: Any) -> asyncio.StreamWriter:
+async def send_http_request(member: Member, path: str, **fields: Any) -> asyncio.StreamWriter:
     """Send a request, and do not wait for its answer."""
     port = member.config.listen_client_urls[0].port
     _, writer = await asyncio.open_connection("127.0.0.1", port)
     body = json.dumps(fields).encode()
-    head = f"POST {path} HTTP/1.1\r\nhost: a\r\ncontent-length: {len(body)}\r\n\r\n"
-    writer.write(head.encode() + body)
+    headers = f"POST {path} HTTP/1.1\r\nhost: a\r\ncontent-length: {len(body)}\r\n\r\n"
+    writer.write(headers.encode() + body)
     return writer
 
 
-@story
-async def test_an_election(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (_, client):
-        for number in (1, 2, 3):
-            await lease(client, number)
-        observer = await client.stream(OBSERVE)
+@async_test
+async def test_election_supports_campaign_proclaim_resign_and_observe(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (_, client):
+        for lease_id in (1, 2, 3):
+            await grant_lease(client, lease_id)
+        observer = await client.open_stream(OBSERVE_PATH)
         await observer.send(electionpb.LeaderRequest(name=b"e").SerializeToString())
         with pytest.raises(RpcError, match="election: no leader"):
             await client.call(LEADER, name=b"e")
-        won = await client.call(CAMPAIGN, name=b"e", lease=1, value=b"one")
-        assert (won.leader.key, won.leader.lease) == (b"e/1", 1)
-        second = begin(client, CAMPAIGN, name=b"e", lease=2, value=b"two")
-        await until_waiting(client, b"e", 2)
-        third = begin(client, CAMPAIGN, name=b"e", lease=3, value=b"three")
-        await until_waiting(client, b"e", 3)
-        assert (await read(observer, electionpb.LeaderResponse)).kv.value == b"one"
-        await client.call(PROCLAIM, leader=won.leader, value=b"still one")
-        assert (await read(observer, electionpb.LeaderResponse)).kv.value == b"still one"
+        campaign = await client.call(CAMPAIGN, name=b"e", lease=1, value=b"one")
+        assert (campaign.leader.key, campaign.leader.lease) == (b"e/1", 1)
+        second = start_call(client, CAMPAIGN, name=b"e", lease=2, value=b"two")
+        await wait_for_queue_length(client, b"e", 2)
+        third = start_call(client, CAMPAIGN, name=b"e", lease=3, value=b"three")
+        await wait_for_queue_length(client, b"e", 3)
+        assert (await read_stream_message(observer, electionpb.LeaderResponse)).kv.value == b"one"
+        await client.call(PROCLAIM, leader=campaign.leader, value=b"still one")
+        assert (
+            await read_stream_message(observer, electionpb.LeaderResponse)
+        ).kv.value == b"still one"
         await client.call(LEASE_REVOKE, ID=2)
         with pytest.raises(RpcError, match="session is expired"):
             await second
-        await client.call(RESIGN, leader=won.leader)
-        await client.call(RESIGN, leader=won.leader)
+        await client.call(RESIGN, leader=campaign.leader)
+        await client.call(RESIGN, leader=campaign.leader)
         assert (await third).leader.key == b"e/3"
-        assert (await read(observer, electionpb.LeaderResponse)).kv.value == b"three"
+        assert (await read_stream_message(observer, electionpb.LeaderResponse)).kv.value == b"three"
         assert (await client.call(LEADER, name=b"e")).kv.value == b"three"
         with pytest.raises(RpcError, match="election: not leader"):
-            await client.call(PROCLAIM, leader=won.leader, value=b"one again")
+            await client.call(PROCLAIM, leader=campaign.leader, value=b"one again")
         observer.cancel()
 
 
-@story
-async def test_an_observer_hears_of_everything_a_leader_says(tmp_path: Path) -> None:
+@async_test
+async def test_observer_receives_every_proclaimed_value(tmp_path: Path) -> None:
     """More than waits for it at once."""
-    async with serving(tmp_path) as (_, client):
-        await lease(client, 1)
-        won = await client.call(CAMPAIGN, name=b"e", lease=1, value=b"0")
-        observer = await client.stream(OBSERVE)
+    async with run_embedded_member(tmp_path) as (_, client):
+        await grant_lease(client, 1)
+        campaign = await client.call(CAMPAIGN, name=b"e", lease=1, value=b"0")
+        observer = await client.open_stream(OBSERVE_PATH)
         await observer.send(electionpb.LeaderRequest(name=b"e").SerializeToString())
-        assert (await read(observer, electionpb.LeaderResponse)).kv.value == b"0"
+        assert (await read_stream_message(observer, electionpb.LeaderResponse)).kv.value == b"0"
         count = 300
-        said = (client.call(PROCLAIM, leader=won.leader, value=b"%d" % n) for n in range(count))
-        await asyncio.gather(*said)
-        heard = [await read(observer, electionpb.LeaderResponse) for _ in range(count)]
-        assert {answer.kv.value for answer in heard} == {b"%d" % n for n in range(count)}
+        proclaims = (
+            client.call(PROCLAIM, leader=campaign.leader, value=b"%d" % n) for n in range(count)
+        )
+        await asyncio.gather(*proclaims)
+        responses = [
+            await read_stream_message(observer, electionpb.LeaderResponse) for _ in range(count)
+        ]
+        assert {response.kv.value for response in responses} == {b"%d" % n for n in range(count)}
         observer.cancel()
 
 
-@story
-async def test_an_observer_sends_one_request(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (_, client):
-        observer = await client.stream(OBSERVE)
+@async_test
+async def test_observe_rejects_second_request(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (_, client):
+        observer = await client.open_stream(OBSERVE_PATH)
         for _ in range(2):
             await observer.send(electionpb.LeaderRequest(name=b"e").SerializeToString())
-        assert (await ending(observer))[0] == Code.INTERNAL
+        assert (await wait_for_stream_end(observer))[0] == Code.INTERNAL

@@ -12,10 +12,10 @@ import pytest
 
 from kvorum.common.config import ServerConfig, make_config, parse_urls
 from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.bootstrap.names import Names
-from kvorum.member.bootstrap.start import Booted, bootstrap
+from kvorum.member.bootstrap.names import DnsResolver
+from kvorum.member.bootstrap.start import BootState, bootstrap
 from kvorum.member.membership import ClusterMember, RaftCluster
-from kvorum.member.membership.v2store import build_store
+from kvorum.member.membership.v2store import encode_v2_store
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.raft.types import (
     ConfState,
@@ -25,18 +25,18 @@ from kvorum.member.raft.types import (
     Snapshot,
     SnapshotMetadata,
 )
-from kvorum.member.server.apply.meta import write_applied
+from kvorum.member.server.apply.meta import write_consistent_index
 from kvorum.member.wal.snapshot import SnapshotRecord
 
-PEER = "http://127.0.0.1:22380"
-ME = MemberID(0xFCE4CCDB9802DA4A)  # what etcd makes of this URL and token
+PEER_URL = "http://127.0.0.1:22380"
+LOCAL_ID = MemberID(0xFCE4CCDB9802DA4A)  # what etcd makes of this URL and token
 
 
-def config_of(folder: Path, **settings: Any) -> ServerConfig:
+def make_member_config(directory: Path, **settings: Any) -> ServerConfig:
     settings = {
         "name": "m",
-        "data_dir": str(folder / "data"),
-        "initial_advertise_peer_urls": parse_urls(PEER),
+        "data_dir": str(directory / "data"),
+        "initial_advertise_peer_urls": parse_urls(PEER_URL),
         "initial_cluster_token": "tok1",
         "unsafe_no_fsync": True,
         **settings,
@@ -44,21 +44,21 @@ def config_of(folder: Path, **settings: Any) -> ServerConfig:
     return make_config(**settings)
 
 
-async def _boot(
-    config: ServerConfig, loop: asyncio.AbstractEventLoop, names: Names | None
-) -> Booted:
+async def _run_bootstrap(
+    config: ServerConfig, loop: asyncio.AbstractEventLoop, resolver: DnsResolver | None
+) -> BootState:
     http = HttpClient()
     try:
-        return await bootstrap(config, loop, http, names)
+        return await bootstrap(config, loop, http, resolver)
     finally:
         await http.close()
 
 
 @contextmanager
-def booting(config: ServerConfig, names: Names | None = None) -> Iterator[Booted]:
+def boot_member(config: ServerConfig, resolver: DnsResolver | None = None) -> Iterator[BootState]:
     loop = asyncio.new_event_loop()
     try:
-        booted = loop.run_until_complete(_boot(config, loop, names))
+        booted = loop.run_until_complete(_run_bootstrap(config, loop, resolver))
         try:
             yield booted
         finally:
@@ -68,26 +68,28 @@ def booting(config: ServerConfig, names: Names | None = None) -> Iterator[Booted
         loop.close()
 
 
-def refusal(config: ServerConfig, kind: type[Exception], names: Names | None = None) -> str:
+def expect_boot_error(
+    config: ServerConfig, error_type: type[Exception], resolver: DnsResolver | None = None
+) -> str:
     """The text of what a start raises. Twice, since a failed start must let go of all files."""
-    texts = []
+    messages = []
     for _ in range(2):
-        with pytest.raises(kind) as caught, booting(config, names):
+        with pytest.raises(error_type) as exc_info, boot_member(config, resolver):
             raise AssertionError("it started")
-        texts.append(str(caught.value))
-    assert texts[0] == texts[1]
-    return texts[0]
+        messages.append(str(exc_info.value))
+    assert messages[0] == messages[1]
+    return messages[0]
 
 
-def snap_dir(config: ServerConfig) -> Path:
+def get_snap_dir(config: ServerConfig) -> Path:
     return Path(config.snap_dir)
 
 
-def wal_dir(config: ServerConfig) -> Path:
+def get_wal_dir(config: ServerConfig) -> Path:
     return Path(config.wal_path)
 
 
-def log_entries(booted: Booted, count: int, *, commit: int | None = None) -> None:
+def append_entries(booted: BootState, count: int, *, commit: int | None = None) -> None:
     first = booted.storage.last_index() + 1
     entries = [Entry(Term(2), Index(first + i), EntryType.NORMAL, b"") for i in range(count)]
     booted.storage.append(entries)
@@ -96,25 +98,27 @@ def log_entries(booted: Booted, count: int, *, commit: int | None = None) -> Non
     booted.wal.write(booted.wal.encode(state, entries))
 
 
-def apply_to(booted: Booted, index: int) -> None:
+def mark_applied(booted: BootState, index: int) -> None:
     """Put into the database what applying the log that far leaves there."""
     cluster = RaftCluster(booted.cluster.id, booted.cluster.local, booted.backend)
-    cluster.add(ClusterMember(booted.cluster.local, (PEER,), "m", ("http://c:1",)))
-    write_applied(booted.backend, Index(index), Term(2))
+    cluster.add(ClusterMember(booted.cluster.local, (PEER_URL,), "m", ("http://c:1",)))
+    write_consistent_index(booted.backend, Index(index), Term(2))
 
 
-def write_snapshot(booted: Booted, index: int, *, record: bool = True) -> None:
+def write_snapshot(booted: BootState, index: int, *, record: bool = True) -> None:
     metadata = SnapshotMetadata(ConfState((booted.cluster.local,)), Index(index), Term(2))
-    booted.snapshots.save(Snapshot(build_store(()), metadata))
+    booted.snapshots.save(Snapshot(encode_v2_store(()), metadata))
     if record:
-        booted.wal.write(booted.wal.encode_snapshot(SnapshotRecord.of(metadata)))
+        booted.wal.write(booted.wal.encode_snapshot(SnapshotRecord.from_metadata(metadata)))
 
 
-def begin(config: ServerConfig, *, entries: int = 20, applied: int = 20, snapshot: int = 0) -> None:
+def create_data_dir(
+    config: ServerConfig, *, entries: int = 20, applied: int = 20, snapshot: int = 0
+) -> None:
     """A directory with a log of so many entries, applied so far."""
-    with booting(config) as booted:
-        log_entries(booted, entries - 1)
+    with boot_member(config) as booted:
+        append_entries(booted, entries - 1)
         if applied:
-            apply_to(booted, applied)
+            mark_applied(booted, applied)
         if snapshot:
             write_snapshot(booted, snapshot)

@@ -6,12 +6,12 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from kvorum.member.bootstrap.names import LookupFailed, SrvRecord
+from kvorum.member.bootstrap.names import DnsLookupError, SrvRecord
 from kvorum.member.membership import ClusterMember
-from kvorum.member.peer.http_client import HttpClient, HttpReply
+from kvorum.member.peer.http_client import ClientResponse, HttpClient
 
 
-class FakeNames:
+class FakeResolver:
     """Hosts from a table; a list gives one answer after the other. Remembers what was asked."""
 
     def __init__(
@@ -20,50 +20,50 @@ class FakeNames:
         services: Mapping[str, list[SrvRecord]] | None = None,
     ) -> None:
         self.hosts = dict(hosts or {})
-        self.known_services = dict(services or {})
-        self.asked: list[str] = []
+        self.srv_records = dict(services or {})
+        self.lookups: list[str] = []
 
-    async def address(self, host: str) -> str:
-        self.asked.append(host)
-        found = self.hosts.get(host.rstrip("."), "")
-        if isinstance(found, list):
-            found = found.pop(0)
-        if not found:
-            raise LookupFailed(f"lookup {host}: no such host")
-        return found
+    async def resolve_host(self, host: str) -> str:
+        self.lookups.append(host)
+        address = self.hosts.get(host.rstrip("."), "")
+        if isinstance(address, list):
+            address = address.pop(0)
+        if not address:
+            raise DnsLookupError(f"lookup {host}: no such host")
+        return address
 
-    async def services(self, service: str, domain: str) -> list[SrvRecord]:
+    async def resolve_srv(self, service: str, domain: str) -> list[SrvRecord]:
         name = f"_{service}._tcp.{domain}"
-        if name not in self.known_services:
-            raise LookupFailed(f"lookup {name}: no such host")
-        return self.known_services[name]
+        if name not in self.srv_records:
+            raise DnsLookupError(f"lookup {name}: no such host")
+        return self.srv_records[name]
 
 
-class FakeHttp(HttpClient):
+class FakeHttpClient(HttpClient):
     """Answers GET requests from a table of ``url + path``; whoever is not in it is down."""
 
-    def __init__(self, replies: Mapping[str, HttpReply] | None = None) -> None:
-        self.replies = dict(replies or {})
-        self.asked: list[tuple[str, float]] = []
+    def __init__(self, responses: Mapping[str, ClientResponse] | None = None) -> None:
+        self.responses = dict(responses or {})
+        self.requests: list[tuple[str, float]] = []
 
-    async def request(self, method: str, url: str, path: str, **options: Any) -> HttpReply:
+    async def request(self, method: str, url: str, path: str, **options: Any) -> ClientResponse:
         assert method == "GET"
-        self.asked.append((url + path, options["timeout"]))
-        reply = self.replies.get(url + path)
-        if reply is None:
+        self.requests.append((url + path, options["timeout"]))
+        response = self.responses.get(url + path)
+        if response is None:
             raise ConnectionRefusedError(111, "Connection refused")
-        return reply
+        return response
 
 
-def reply(body: str | bytes, *, cluster: str = "", status: int = 200) -> HttpReply:
+def make_response(body: str | bytes, *, cluster: str = "", status: int = 200) -> ClientResponse:
     headers = {"x-etcd-cluster-id": cluster} if cluster else {}
-    return HttpReply(status, headers, body.encode() if isinstance(body, str) else body)
+    return ClientResponse(status, headers, body.encode() if isinstance(body, str) else body)
 
 
-def members_reply(*members: ClusterMember, cluster: str = "abc") -> HttpReply:
+def make_members_response(*members: ClusterMember, cluster: str = "abc") -> ClientResponse:
     body = b"[" + b",".join(member.to_json() for member in members) + b"]\n"
-    return reply(body, cluster=cluster)
+    return make_response(body, cluster=cluster)
 
 
-def version_reply(cluster: str, server: str = "3.7.1") -> HttpReply:
-    return reply(json.dumps({"etcdserver": server, "etcdcluster": cluster}))
+def make_version_response(cluster: str, server: str = "3.7.1") -> ClientResponse:
+    return make_response(json.dumps({"etcdserver": server, "etcdcluster": cluster}))

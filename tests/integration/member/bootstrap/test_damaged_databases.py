@@ -9,41 +9,41 @@ from pathlib import Path
 import pytest
 
 from kvorum.embed import Member as EmbeddedMember
-from kvorum.member.backend import FILE_NAME, Backend
-from kvorum.member.mvcc.revision import rev_key
-from kvorum.member.server.errors import DamagedDatabase
-from tests.harness.embedded import config_of, member_on, story
-from tests.harness.member import Member, MemberFactory
-from tests.harness.rpc import COMPACT, PUT, RANGE, Client
+from kvorum.member.backend import DB_FILE_NAME, Backend
+from kvorum.member.mvcc.revision import encode_rev_key
+from kvorum.member.server.errors import UnusableDatabaseError
+from tests.harness.embedded import async_test, make_member_config, run_member_with_config
+from tests.harness.member import MemberFactory, MemberProcess
+from tests.harness.rpc import COMPACT, PUT, RANGE, GrpcClient
 from tests.harness.wait import wait_for
 
 pytestmark = pytest.mark.slow  # checks run in subprocesses
 
-PAGE = 4096
+PAGE_BYTES = 4096
 
 
 @pytest.fixture(scope="module")
-def written(module_members: MemberFactory, kvorum: Path) -> Member:
+def populated_member(module_members: MemberFactory, kvorum: Path) -> MemberProcess:
     """Stopped, with 500 keys. Each test harms a copy of its data."""
-    made = module_members(kvorum).start()
-    with Client(made.endpoint).wait_connected() as client:
+    member = module_members(kvorum).start()
+    with GrpcClient(member.endpoint).wait_connected() as client:
         for number in range(500):
             client.call(PUT, key=b"secret%d" % number, value=b"hidden" * 50)
-    made.stop()
-    return made
+    member.stop()
+    return member
 
 
 @pytest.fixture
-def member(members: MemberFactory, written: Member) -> Member:
-    made = members(written.binary)
-    shutil.copytree(written.data_dir, made.data_dir)
-    return made
+def member(members: MemberFactory, populated_member: MemberProcess) -> MemberProcess:
+    member = members(populated_member.binary)
+    shutil.copytree(populated_member.data_dir, member.data_dir)
+    return member
 
 
-def recovers(member: Member) -> None:
+def assert_rebuilds_from_log(member: MemberProcess) -> None:
     """The log still has all entries, so that another database can be built from it."""
     member.start()
-    with Client(member.endpoint).wait_connected() as client:
+    with GrpcClient(member.endpoint).wait_connected() as client:
         assert client.call(RANGE, key=b"secret", range_end=b"secreu").count == 500
     text = member.log_text()
     assert "rebuilding the damaged database from the log" in text
@@ -51,50 +51,50 @@ def recovers(member: Member) -> None:
     assert "hidden" not in text
 
 
-def test_a_record_that_makes_no_sense(member: Member) -> None:
+def test_malformed_record_triggers_rebuild(member: MemberProcess) -> None:
     """What it holds stays out of the log."""
-    backend = Backend(member.database())
-    backend.put("key", rev_key(400), b"\x0a\x07secret1 hidden")  # another one of a key
+    backend = Backend(member.database_path())
+    backend.put("key", encode_rev_key(400), b"\x0a\x07secret1 hidden")  # another one of a key
     backend.close()
-    recovers(member)
+    assert_rebuilds_from_log(member)
 
 
-def test_pages_that_are_no_more(member: Member) -> None:
+def test_zeroed_pages_trigger_rebuild(member: MemberProcess) -> None:
     """LMDB would end the process if it met them."""
-    content = bytearray(member.database().read_bytes())
-    middle = len(content) // PAGE // 3 * PAGE
-    content[middle : middle + 10 * PAGE] = bytes(10 * PAGE)
-    member.database().write_bytes(content)
-    recovers(member)
+    content = bytearray(member.database_path().read_bytes())
+    middle = len(content) // PAGE_BYTES // 3 * PAGE_BYTES
+    content[middle : middle + 10 * PAGE_BYTES] = bytes(10 * PAGE_BYTES)
+    member.database_path().write_bytes(content)
+    assert_rebuilds_from_log(member)
 
 
-def test_the_first_page_that_is_read(member: Member) -> None:
+def test_zeroed_consistent_index_page_triggers_rebuild(member: MemberProcess) -> None:
     """It says up to which entry of the log the database goes."""
-    content = member.database().read_bytes()
-    pages = [content[at : at + PAGE] for at in range(0, len(content), PAGE)]
-    left = [bytes(PAGE) if b"consistent_index" in page else page for page in pages]
-    assert left != pages
-    member.database().write_bytes(b"".join(left))
-    recovers(member)
+    content = member.database_path().read_bytes()
+    pages = [content[offset : offset + PAGE_BYTES] for offset in range(0, len(content), PAGE_BYTES)]
+    corrupted_pages = [bytes(PAGE_BYTES) if b"consistent_index" in page else page for page in pages]
+    assert corrupted_pages != pages
+    member.database_path().write_bytes(b"".join(corrupted_pages))
+    assert_rebuilds_from_log(member)
     assert "stacktrace" not in member.log_text()
 
 
-@story
-async def test_nothing_is_left_to_build_it_from(tmp_path: Path) -> None:
+@async_test
+async def test_start_fails_if_database_cannot_be_rebuilt(tmp_path: Path) -> None:
     """The message names the file and the ways out."""
-    config = config_of(tmp_path)
-    async with member_on(config) as (_, client):
+    config = make_member_config(tmp_path)
+    async with run_member_with_config(config) as (_, client):
         await client.put(b"k")
-    path = Path(config.snap_dir) / FILE_NAME
+    path = Path(config.snap_dir) / DB_FILE_NAME
     path.write_bytes(bytes(path.stat().st_size))
     (path.parent.parent / "manifest").unlink()  # so the log is not known to be complete
-    with pytest.raises(DamagedDatabase) as caught:
+    with pytest.raises(UnusableDatabaseError) as exc_info:
         await EmbeddedMember(config).start()
     for part in (str(path), "restore a backup", "kvorumutl snapshot restore BACKUP"):
-        assert part in str(caught.value)
+        assert part in str(exc_info.value)
 
 
-def test_a_start_that_was_killed_is_no_damage(member: Member) -> None:
+def test_kill_during_startup_is_not_treated_as_corruption(member: MemberProcess) -> None:
     member.spawn()
     member.kill()
     (member.data_dir / "member" / "reading-database").touch()
@@ -102,30 +102,30 @@ def test_a_start_that_was_killed_is_no_damage(member: Member) -> None:
     wait_for(lambda: not (member.data_dir / "member" / "reading-database").exists(), "its removal")
 
 
-def test_after_a_crash_the_index_is_checked(member: Member) -> None:
+def test_index_is_checked_after_crash(member: MemberProcess) -> None:
     """LMDB reads through a mapping, so that a damaged page can end the process at any time."""
-    index = member.database().with_name("index.mdb")
+    index = member.database_path().with_name("index.mdb")
     member.start()
-    with Client(member.endpoint).wait_connected() as client:
+    with GrpcClient(member.endpoint).wait_connected() as client:
         client.call(COMPACT, revision=300, physical=True)  # the index is written
     assert member.process is not None
     member.process.send_signal(signal.SIGBUS)
     member.wait_exit()
     content = index.read_bytes()
-    index.write_bytes(content[: 2 * PAGE] + bytes(len(content) - 2 * PAGE))
+    index.write_bytes(content[: 2 * PAGE_BYTES] + bytes(len(content) - 2 * PAGE_BYTES))
     member.clear_log()
     member.start()
-    told = {str(entry["msg"]): entry for entry in member.log_entries()}
-    assert "Bus error" in str(told["the previous run crashed"]["report"])
-    assert "the index will be rebuilt" in told
-    with Client(member.endpoint).wait_connected() as client:
+    log_entries = {str(entry["msg"]): entry for entry in member.log_entries()}
+    assert "Bus error" in str(log_entries["the previous run crashed"]["report"])
+    assert "the index will be rebuilt" in log_entries
+    with GrpcClient(member.endpoint).wait_connected() as client:
         assert client.call(RANGE, key=b"secret7").count == 1
 
 
 @pytest.mark.asyncio
-async def test_a_crash_of_an_embedded_member_would_leave_the_marker(tmp_path: Path) -> None:
+async def test_crash_marker_exists_while_embedded_member_runs(tmp_path: Path) -> None:
     """So would that of a member that is catching up, before `kvorum` enables crash reports."""
-    config = config_of(tmp_path)
+    config = make_member_config(tmp_path)
     marker = Path(config.member_dir) / "reading-database"
     for _ in ("first start", "restart"):
         async with EmbeddedMember(config):

@@ -15,10 +15,10 @@ import pytest
 from kvorum.common.config import ServerConfig, parse_urls
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.backend import FILE_NAME, LockedError
+from kvorum.member.backend import DB_FILE_NAME, DatabaseLockedError
 from kvorum.member.bootstrap.start import bootstrap
-from kvorum.member.membership import ClusterMember, cluster_id, member_id
-from kvorum.member.peer.http_client import HttpReply
+from kvorum.member.membership import ClusterMember, compute_cluster_id, compute_member_id
+from kvorum.member.peer.http_client import ClientResponse
 from kvorum.member.raft.codec import decode_conf_change
 from kvorum.member.raft.types import (
     NONE,
@@ -27,38 +27,42 @@ from kvorum.member.raft.types import (
     HardState,
 )
 from kvorum.member.server.apply.meta import write_conf_state
-from kvorum.member.server.errors import BadDataDirectory, BadInitialCluster, DamagedDatabase
-from kvorum.member.wal.errors import SegmentLocked, WALError
+from kvorum.member.server.errors import (
+    BadDataDirectoryError,
+    BadInitialClusterError,
+    UnusableDatabaseError,
+)
+from kvorum.member.wal.errors import SegmentLockedError, WALError
 from kvorum.member.wal.log import WAL, open_log
 from kvorum.member.wal.reading import read_log
 from tests.integration.member.bootstrap.boot_kit import (
-    ME,
-    PEER,
-    apply_to,
-    begin,
-    booting,
-    config_of,
-    log_entries,
-    refusal,
-    snap_dir,
-    wal_dir,
+    LOCAL_ID,
+    PEER_URL,
+    append_entries,
+    boot_member,
+    create_data_dir,
+    expect_boot_error,
+    get_snap_dir,
+    get_wal_dir,
+    make_member_config,
+    mark_applied,
     write_snapshot,
 )
-from tests.integration.member.bootstrap.peer_fakes import FakeHttp, FakeNames
+from tests.integration.member.bootstrap.peer_fakes import FakeHttpClient, FakeResolver
 
 
 @pytest.fixture
 def config(tmp_path: Path) -> ServerConfig:
-    return config_of(tmp_path)
+    return make_member_config(tmp_path)
 
 
 # A new directory
 
 
-def test_a_new_directory(config: ServerConfig) -> None:
-    with booting(config) as booted:
-        assert booted.cluster.local == ME == member_id([PEER], "tok1")
-        assert booted.cluster.id == cluster_id([ME]) == 0xD0A9ED06DF5D1F3E
+def test_new_data_dir_is_initialized(config: ServerConfig) -> None:
+    with boot_member(config) as booted:
+        assert booted.cluster.local == LOCAL_ID == compute_member_id([PEER_URL], "tok1")
+        assert booted.cluster.id == compute_cluster_id([LOCAL_ID]) == 0xD0A9ED06DF5D1F3E
         assert booted.cluster.members == {}  # that comes with the first entry
         assert (booted.applied, booted.term, booted.snapshot_index) == (0, 0, 0)
         state, conf = booted.storage.initial_state()
@@ -67,36 +71,36 @@ def test_a_new_directory(config: ServerConfig) -> None:
         (entry,) = booted.storage.entries(Index(1), Index(2), 1 << 20)
     assert (entry.term, entry.index, entry.type) == (1, 1, EntryType.CONF_CHANGE)
     change = decode_conf_change(entry.data)
-    assert change.node_id == ME
-    assert ClusterMember.from_json(change.context) == ClusterMember(ME, (PEER,), "m")
-    log = read_log(wal_dir(config))
+    assert change.node_id == LOCAL_ID
+    assert ClusterMember.from_json(change.context) == ClusterMember(LOCAL_ID, (PEER_URL,), "m")
+    log = read_log(get_wal_dir(config))
     assert pb.Metadata.FromString(log.metadata) == pb.Metadata(
-        NodeID=ME, ClusterID=0xD0A9ED06DF5D1F3E
+        NodeID=LOCAL_ID, ClusterID=0xD0A9ED06DF5D1F3E
     )
     assert [e.data for e in log.entries] == [entry.data]
     assert log.hard_state == state
 
 
-def test_a_new_cluster_of_several(tmp_path: Path) -> None:
+def test_initial_members_write_identical_logs(tmp_path: Path) -> None:
     """Every member makes the same log of itself, and knows its own id."""
     urls = {"a": "http://127.0.0.1:22580", "b": "http://127.0.0.1:22480"}
     expected = {"a": MemberID(0x35CF55299ACA0E71), "b": MemberID(0x1C34485C6D2C5344)}
     logs = []
     for name, url in urls.items():
-        config = config_of(
+        config = make_member_config(
             tmp_path / name,
             name=name,
             initial_advertise_peer_urls=parse_urls(url),
             initial_cluster=",".join(f"{n}={u}" for n, u in urls.items()),
             initial_cluster_token="tokR",
         )
-        with booting(config) as booted:
+        with boot_member(config) as booted:
             assert booted.cluster.local == expected[name]
             assert booted.cluster.id == 0xA0274BDE881E5428
             state, conf = booted.storage.initial_state()
             assert (state, conf) == (HardState(Term(1), NONE, Index(2)), ConfState())
             logs.append(booted.storage.entries(Index(1), Index(3), 1 << 20))
-        assert [e.data for e in read_log(wal_dir(config)).entries] == [e.data for e in logs[0]]
+        assert [e.data for e in read_log(get_wal_dir(config)).entries] == [e.data for e in logs[0]]
     assert logs[0] == logs[1]
     assert [(e.term, e.index) for e in logs[0]] == [(1, 1), (1, 2)]
     changes = [decode_conf_change(e.data) for e in logs[0]]
@@ -107,48 +111,50 @@ def test_a_new_cluster_of_several(tmp_path: Path) -> None:
 
 
 def test_directories_are_private(config: ServerConfig) -> None:
-    with booting(config):
+    with boot_member(config):
         for path in (config.data_dir, config.member_dir, config.snap_dir, config.wal_path):
             assert stat.S_IMODE(os.stat(path).st_mode) == 0o700, path
 
 
 @pytest.mark.parametrize(
-    ("initial", "why"),
+    ("initial_cluster", "reason"),
     [
-        (f"other={PEER}", 'couldn\'t find local name "m"'),
+        (f"other={PEER_URL}", 'couldn\'t find local name "m"'),
     ],
 )
-def test_initial_clusters_that_cannot_begin(tmp_path: Path, initial: str, why: str) -> None:
-    config = config_of(tmp_path, initial_cluster=initial)
-    assert why in refusal(config, BadInitialCluster)
-    assert not wal_dir(config).exists()
-    assert list(snap_dir(config).iterdir()) == []
+def test_invalid_initial_cluster_is_rejected(
+    tmp_path: Path, initial_cluster: str, reason: str
+) -> None:
+    config = make_member_config(tmp_path, initial_cluster=initial_cluster)
+    assert reason in expect_boot_error(config, BadInitialClusterError)
+    assert not get_wal_dir(config).exists()
+    assert list(get_snap_dir(config).iterdir()) == []
 
 
-def test_a_log_directory_of_its_own(tmp_path: Path) -> None:
-    config = config_of(tmp_path, wal_dir=str(tmp_path / "fast" / "log"))
-    begin(config)
+def test_separate_wal_dir_is_used_and_required(tmp_path: Path) -> None:
+    config = make_member_config(tmp_path, wal_dir=str(tmp_path / "fast" / "log"))
+    create_data_dir(config)
     assert list((tmp_path / "fast" / "log").glob("*.wal"))
-    with booting(config) as booted:
+    with boot_member(config) as booted:
         assert booted.applied == 20
-    text = refusal(config_of(tmp_path), BadDataDirectory)
-    assert "there is no log" in text
-    assert "--wal-dir" in text
+    message = expect_boot_error(make_member_config(tmp_path), BadDataDirectoryError)
+    assert "there is no log" in message
+    assert "--wal-dir" in message
 
 
-def test_others_may_look_at_the_data(
+def test_world_readable_directory_logs_warning(
     config: ServerConfig, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    begin(config)
+    create_data_dir(config)
     assert "permission" not in capfd.readouterr().err
-    snap_dir(config).chmod(0o755)
-    with booting(config):
+    get_snap_dir(config).chmod(0o755)
+    with boot_member(config):
         pass
     (line,) = [line for line in capfd.readouterr().err.splitlines() if "permission" in line]
     record = json.loads(line)
     assert (record["level"], record["msg"]) == ("warn", "check file permission")
     assert record["error"] == (
-        f'directory "{snap_dir(config)}" exist, but the permission is "drwxr-xr-x". The '
+        f'directory "{get_snap_dir(config)}" exist, but the permission is "drwxr-xr-x". The '
         'recommended permission is "-rwx------" to prevent possible unprivileged access to the data'
     )
 
@@ -156,139 +162,141 @@ def test_others_may_look_at_the_data(
 # Starts that were cut off
 
 
-def test_cut_off_before_there_was_a_log(config: ServerConfig) -> None:
-    begin(config, entries=1, applied=0)
-    shutil.rmtree(wal_dir(config))
+def test_start_recovers_from_interruption_before_wal_creation(config: ServerConfig) -> None:
+    create_data_dir(config, entries=1, applied=0)
+    shutil.rmtree(get_wal_dir(config))
     Path(config.member_dir, "manifest").unlink()  # it is written after the log
-    with booting(config) as booted:
-        assert booted.cluster.local == ME
+    with boot_member(config) as booted:
+        assert booted.cluster.local == LOCAL_ID
         assert booted.storage.last_index() == 1
 
 
-def test_cut_off_within_the_first_entries(config: ServerConfig) -> None:
+def test_start_recovers_from_interrupted_initial_write(config: ServerConfig) -> None:
     """The state that counts them as committed is the end of the same write."""
-    with booting(config) as booted:
+    with boot_member(config) as booted:
         first = booted.storage.entries(Index(1), Index(2), 1 << 20)
-    cut_to_metadata(config)
-    log, _ = open_log(wal_dir(config), unsafe_no_fsync=True)
+    truncate_wal_to_metadata(config)
+    log, _ = open_log(get_wal_dir(config), unsafe_no_fsync=True)
     log.write(log.encode(None, first))
     log.close()
     for _ in range(2):
-        with booting(config) as booted:
+        with boot_member(config) as booted:
             assert booted.storage.last_index() == 1
             assert booted.storage.initial_state()[0].commit == 1
-    assert len(read_log(wal_dir(config)).entries) == 1
+    assert len(read_log(get_wal_dir(config)).entries) == 1
 
 
-def test_a_first_start_that_is_given_up(config: ServerConfig, tmp_path: Path) -> None:
+def test_canceled_first_start_releases_files(config: ServerConfig, tmp_path: Path) -> None:
     """While it waits for others, with files open that the next start needs."""
     url = "http://127.0.0.1:1"
-    config = config_of(tmp_path, initial_cluster=f"m={PEER},a={url}")
-    with booting(config):
+    config = make_member_config(tmp_path, initial_cluster=f"m={PEER_URL},a={url}")
+    with boot_member(config):
         pass
-    cut_to_metadata(config)
+    truncate_wal_to_metadata(config)
 
-    class Silent(FakeHttp):
-        async def request(self, *words: Any, **options: Any) -> HttpReply:
-            asking.set()
+    class HangingHttpClient(FakeHttpClient):
+        async def request(self, *args: Any, **options: Any) -> ClientResponse:
+            request_started.set()
             await asyncio.get_running_loop().create_future()
             raise AssertionError("not reached")
 
-    asking = asyncio.Event()
+    request_started = asyncio.Event()
 
-    async def given_up() -> None:
+    async def cancel_bootstrap() -> None:
         loop = asyncio.get_running_loop()
-        starting = asyncio.ensure_future(bootstrap(config, loop, Silent(), FakeNames()))
-        await asking.wait()
-        starting.cancel()
-        await asyncio.wait([starting])
+        boot_task = asyncio.ensure_future(
+            bootstrap(config, loop, HangingHttpClient(), FakeResolver())
+        )
+        await request_started.wait()
+        boot_task.cancel()
+        await asyncio.wait([boot_task])
 
-    asyncio.run(given_up())
-    with booting(config) as booted:
+    asyncio.run(cancel_bootstrap())
+    with boot_member(config) as booted:
         assert booted.storage.last_index() == 2
 
 
-def cut_to_metadata(config: ServerConfig) -> None:
+def truncate_wal_to_metadata(config: ServerConfig) -> None:
     """What a log holds as it appears: checksum, metadata, and the snapshot at 0."""
-    log = read_log(wal_dir(config))
-    shutil.rmtree(wal_dir(config))
-    WAL.create(wal_dir(config), log.metadata, unsafe_no_fsync=True).close()
+    log = read_log(get_wal_dir(config))
+    shutil.rmtree(get_wal_dir(config))
+    WAL.create(get_wal_dir(config), log.metadata, unsafe_no_fsync=True).close()
 
 
 # A directory of our own
 
 
-def test_a_restart_goes_on_where_the_database_ends(config: ServerConfig) -> None:
-    begin(config, entries=20, applied=12)
-    with booting(config) as booted:
+def test_restart_resumes_at_applied_index(config: ServerConfig) -> None:
+    create_data_dir(config, entries=20, applied=12)
+    with boot_member(config) as booted:
         assert (booted.applied, booted.term, booted.snapshot_index) == (12, 2, 0)
         assert booted.storage.last_index() == 20
         state, conf = booted.storage.initial_state()
-        assert state == HardState(Term(2), ME, Index(20))
-        assert conf == ConfState((ME,))
-        assert booted.cluster.members[ME].client_urls == ("http://c:1",)
+        assert state == HardState(Term(2), LOCAL_ID, Index(20))
+        assert conf == ConfState((LOCAL_ID,))
+        assert booted.cluster.members[LOCAL_ID].client_urls == ("http://c:1",)
 
 
-def test_what_was_applied_was_committed(config: ServerConfig) -> None:
+def test_commit_index_is_raised_to_applied_index(config: ServerConfig) -> None:
     """The commit index goes into the log late, and the database may know better."""
-    with booting(config) as booted:
-        log_entries(booted, 19, commit=2)
-        apply_to(booted, 15)
-    with booting(config) as booted:
+    with boot_member(config) as booted:
+        append_entries(booted, 19, commit=2)
+        mark_applied(booted, 15)
+    with boot_member(config) as booted:
         assert booted.storage.initial_state()[0].commit == 15
 
 
-def test_a_restart_takes_its_identity_from_the_log(config: ServerConfig, tmp_path: Path) -> None:
+def test_restart_reads_identity_from_wal(config: ServerConfig, tmp_path: Path) -> None:
     """As in etcd, flags for the beginning mean nothing once there is a log."""
-    begin(config)
-    other = config_of(
-        tmp_path, name="x", initial_cluster=f"y={PEER},z=http://a:1", initial_cluster_token="t2"
+    create_data_dir(config)
+    other_config = make_member_config(
+        tmp_path, name="x", initial_cluster=f"y={PEER_URL},z=http://a:1", initial_cluster_token="t2"
     )
-    with booting(other) as booted:
-        assert booted.cluster.local == ME
+    with boot_member(other_config) as booted:
+        assert booted.cluster.local == LOCAL_ID
 
 
-def test_a_restart_from_a_snapshot(config: ServerConfig) -> None:
-    begin(config, snapshot=15)
-    with booting(config) as booted:
+def test_restart_loads_snapshot(config: ServerConfig) -> None:
+    create_data_dir(config, snapshot=15)
+    with boot_member(config) as booted:
         assert booted.snapshot_index == 15
         assert (booted.storage.first_index(), booted.storage.last_index()) == (16, 20)
-        assert booted.storage.snapshot().metadata.conf_state == ConfState((ME,))
+        assert booted.storage.snapshot().metadata.conf_state == ConfState((LOCAL_ID,))
 
 
-def test_a_snapshot_file_that_the_log_does_not_know(config: ServerConfig) -> None:
-    begin(config, snapshot=10)
-    with booting(config) as booted:
+def test_snapshot_file_without_wal_record_is_ignored(config: ServerConfig) -> None:
+    create_data_dir(config, snapshot=10)
+    with boot_member(config) as booted:
         write_snapshot(booted, 15, record=False)
-    with booting(config) as booted:
+    with boot_member(config) as booted:
         assert booted.snapshot_index == 10
 
 
-def test_a_snapshot_above_what_was_committed(config: ServerConfig) -> None:
-    with booting(config) as booted:
-        log_entries(booted, 19, commit=12)
-        apply_to(booted, 12)
+def test_snapshot_beyond_commit_index_is_ignored(config: ServerConfig) -> None:
+    with boot_member(config) as booted:
+        append_entries(booted, 19, commit=12)
+        mark_applied(booted, 12)
         write_snapshot(booted, 10)
         write_snapshot(booted, 15)
-    with booting(config) as booted:
+    with boot_member(config) as booted:
         assert booted.snapshot_index == 10
 
 
-def test_a_snapshot_file_that_is_gone(config: ServerConfig) -> None:
-    begin(config, snapshot=15)
-    (file,) = snap_dir(config).glob("*.snap")
+def test_missing_snapshot_file_is_tolerated(config: ServerConfig) -> None:
+    create_data_dir(config, snapshot=15)
+    (file,) = get_snap_dir(config).glob("*.snap")
     file.unlink()
-    with booting(config) as booted:
+    with boot_member(config) as booted:
         assert booted.snapshot_index == 15  # the log's record is enough
 
 
-def test_a_damaged_snapshot_file_is_set_aside(config: ServerConfig) -> None:
-    begin(config, snapshot=10)
-    with booting(config) as booted:
+def test_corrupt_snapshot_file_is_quarantined(config: ServerConfig) -> None:
+    create_data_dir(config, snapshot=10)
+    with boot_member(config) as booted:
         write_snapshot(booted, 15)
-    newest = max(snap_dir(config).glob("*.snap"))
+    newest = max(get_snap_dir(config).glob("*.snap"))
     newest.write_bytes(newest.read_bytes()[:-3])
-    with booting(config) as booted:
+    with boot_member(config) as booted:
         assert booted.snapshot_index == 10
     assert newest.with_name(newest.name + ".broken").exists()
 
@@ -296,129 +304,142 @@ def test_a_damaged_snapshot_file_is_set_aside(config: ServerConfig) -> None:
 # What does not fit together
 
 
-def test_a_database_without_its_log(config: ServerConfig) -> None:
-    begin(config)
-    shutil.rmtree(wal_dir(config))
-    text = refusal(config, BadDataDirectory)
-    assert "kvorum.mdb contains a database, but there is no log" in text
-    assert not wal_dir(config).exists()
+def test_database_without_wal_is_rejected(config: ServerConfig) -> None:
+    create_data_dir(config)
+    shutil.rmtree(get_wal_dir(config))
+    message = expect_boot_error(config, BadDataDirectoryError)
+    assert "kvorum.mdb contains a database, but there is no log" in message
+    assert not get_wal_dir(config).exists()
 
 
-def test_a_lost_database_is_made_again_from_a_whole_log(config: ServerConfig) -> None:
-    begin(config, snapshot=15)
-    for path in snap_dir(config).glob("kvorum.mdb*"):
+def test_lost_database_is_rebuilt_from_complete_wal(config: ServerConfig) -> None:
+    create_data_dir(config, snapshot=15)
+    for path in get_snap_dir(config).glob("kvorum.mdb*"):
         path.write_bytes(b"")
-    with booting(config) as booted:
+    with boot_member(config) as booted:
         assert (booted.applied, booted.snapshot_index) == (0, 0)
         assert (booted.storage.first_index(), booted.storage.last_index()) == (1, 20)
         assert booted.storage.initial_state()[1] == ConfState()
         assert booted.cluster.members == {}
 
 
-def test_a_lost_database_whose_log_was_purged(config: ServerConfig) -> None:
-    begin(config, snapshot=15)
-    for path in snap_dir(config).glob("kvorum.mdb*"):
+def test_lost_database_with_purged_wal_is_rejected(config: ServerConfig) -> None:
+    create_data_dir(config, snapshot=15)
+    for path in get_snap_dir(config).glob("kvorum.mdb*"):
         path.write_bytes(b"")
-    (segment,) = wal_dir(config).glob("*.wal")
+    (segment,) = get_wal_dir(config).glob("*.wal")
     segment.rename(segment.with_name("0000000000000001-000000000000000c.wal"))
-    text = refusal(config, BadDataDirectory)
-    assert "is empty, and cannot be rebuilt from the log" in text
-    assert "the oldest one starts at 12" in text
+    message = expect_boot_error(config, BadDataDirectoryError)
+    assert "is empty, and cannot be rebuilt from the log" in message
+    assert "the oldest one starts at 12" in message
 
 
-def test_a_log_that_ends_before_the_database(config: ServerConfig) -> None:
-    begin(config, entries=20, applied=20)
-    saved = config.wal_path + ".saved"
-    shutil.copytree(config.wal_path, saved)
-    with booting(config) as booted:
-        log_entries(booted, 5)
-        apply_to(booted, 25)
+def test_wal_behind_database_is_rejected(config: ServerConfig) -> None:
+    create_data_dir(config, entries=20, applied=20)
+    backup_path = config.wal_path + ".saved"
+    shutil.copytree(config.wal_path, backup_path)
+    with boot_member(config) as booted:
+        append_entries(booted, 5)
+        mark_applied(booted, 25)
     shutil.rmtree(config.wal_path)
-    os.rename(saved, config.wal_path)
-    text = refusal(config, BadDataDirectory)
-    assert text.startswith(
+    os.rename(backup_path, config.wal_path)
+    message = expect_boot_error(config, BadDataDirectoryError)
+    assert message.startswith(
         "the log ends at entry 20, but the database contains the result of entry 25"
     )
 
 
-def test_a_database_that_is_older_than_the_snapshot(config: ServerConfig) -> None:
-    begin(config, entries=20, applied=12)
-    with booting(config) as booted:
+def test_database_older_than_snapshot_is_rejected(config: ServerConfig) -> None:
+    create_data_dir(config, entries=20, applied=12)
+    with boot_member(config) as booted:
         write_snapshot(booted, 15)
-    text = refusal(config, BadDataDirectory)
-    assert text.endswith("kvorum.mdb ends at entry 12, before the snapshot at entry 15")
+    message = expect_boot_error(config, BadDataDirectoryError)
+    assert message.endswith("kvorum.mdb ends at entry 12, before the snapshot at entry 15")
 
 
-def test_a_damaged_log(config: ServerConfig) -> None:
-    begin(config)
-    (segment,) = wal_dir(config).glob("*.wal")
+def test_corrupt_wal_is_rejected(config: ServerConfig) -> None:
+    create_data_dir(config)
+    (segment,) = get_wal_dir(config).glob("*.wal")
     with segment.open("r+b") as file:
         file.seek(400)
         file.write(b"\xff" * 8)
-    assert str(segment) in refusal(config, WALError)
+    assert str(segment) in expect_boot_error(config, WALError)
 
 
-def test_a_damaged_database(config: ServerConfig) -> None:
-    begin(config)
-    path = snap_dir(config) / "kvorum.mdb"
+def test_corrupt_database_is_rejected(config: ServerConfig) -> None:
+    create_data_dir(config)
+    path = get_snap_dir(config) / "kvorum.mdb"
     path.write_bytes(b"no database at all" * 1000)
-    assert str(path) in refusal(config, DamagedDatabase)
+    assert str(path) in expect_boot_error(config, UnusableDatabaseError)
 
 
-def test_raft_knows_who_votes(config: ServerConfig) -> None:
+def test_conf_state_overrides_stale_learner_flag(config: ServerConfig) -> None:
     """A database of etcd 3.5.1 has a voter as the learner that it once was."""
-    begin(config)
-    with booting(config) as booted:
-        booted.cluster.add(booted.cluster.members[ME]._replace(is_learner=True))
-        write_conf_state(booted.backend, ConfState((ME,)))
+    create_data_dir(config)
+    with boot_member(config) as booted:
+        booted.cluster.add(booted.cluster.members[LOCAL_ID]._replace(is_learner=True))
+        write_conf_state(booted.backend, ConfState((LOCAL_ID,)))
     for _ in range(2):
-        with booting(config) as booted:
-            assert booted.cluster.voters() == [ME]
-            assert booted.storage.initial_state()[1] == ConfState((ME,))
+        with boot_member(config) as booted:
+            assert booted.cluster.voters() == [LOCAL_ID]
+            assert booted.storage.initial_state()[1] == ConfState((LOCAL_ID,))
 
 
 # Directories that cannot be used
 
 
-def test_a_second_member_on_the_same_directory(config: ServerConfig, tmp_path: Path) -> None:
-    begin(config)
-    with booting(config) as booted:
-        assert refusal(config, LockedError).endswith("kvorum.mdb is in use by another process")
+def test_second_member_on_same_directory_is_rejected(config: ServerConfig, tmp_path: Path) -> None:
+    create_data_dir(config)
+    with boot_member(config) as booted:
+        assert expect_boot_error(config, DatabaseLockedError).endswith(
+            "kvorum.mdb is in use by another process"
+        )
         # With a database elsewhere, it is the log that they would share.
         shutil.copytree(config.data_dir, tmp_path / "copy")
-        other = config_of(tmp_path, data_dir=str(tmp_path / "copy"), wal_dir=config.wal_path)
-        segment = next(wal_dir(config).glob("*.wal"))
-        assert refusal(other, SegmentLocked) == f"wal: {segment}: locked by another process"
-        log_entries(booted, 1)  # and the first one is none the worse for it
-        apply_to(booted, 21)
-    with booting(config) as booted:
+        other_config = make_member_config(
+            tmp_path, data_dir=str(tmp_path / "copy"), wal_dir=config.wal_path
+        )
+        segment = next(get_wal_dir(config).glob("*.wal"))
+        assert (
+            expect_boot_error(other_config, SegmentLockedError)
+            == f"wal: {segment}: locked by another process"
+        )
+        append_entries(booted, 1)  # and the first one is none the worse for it
+        mark_applied(booted, 21)
+    with boot_member(config) as booted:
         assert booted.applied == 21
 
 
-def test_a_disk_that_is_full_at_the_first_start(
+def test_first_start_can_be_retried_after_full_disk(
     config: ServerConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    real = os.posix_fallocate
+    real_fallocate = os.posix_fallocate
 
-    def full(*_: int) -> None:
+    def raise_enospc(*_: int) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(os, "posix_fallocate", full)
-    assert "No space left on device" in refusal(config, WALError)
-    monkeypatch.setattr(os, "posix_fallocate", real)
-    with booting(config) as booted:
-        assert booted.cluster.local == ME
+    monkeypatch.setattr(os, "posix_fallocate", raise_enospc)
+    assert "No space left on device" in expect_boot_error(config, WALError)
+    monkeypatch.setattr(os, "posix_fallocate", real_fallocate)
+    with boot_member(config) as booted:
+        assert booted.cluster.local == LOCAL_ID
 
 
-def test_the_database_of_another_cluster(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_database_of_other_cluster_logs_warning(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     """The member may also be one that has just joined, so this is no error."""
-    own, other = (config_of(tmp_path / name, initial_cluster_token=name) for name in "ab")
-    for config in (own, other):
-        begin(config)
-    with booting(own):
+    local_config, other_config = (
+        make_member_config(tmp_path / name, initial_cluster_token=name) for name in "ab"
+    )
+    for config in (local_config, other_config):
+        create_data_dir(config)
+    with boot_member(local_config):
         pass
     assert "missing from the member list" not in capfd.readouterr().err
-    shutil.copy(snap_dir(other) / FILE_NAME, snap_dir(own) / FILE_NAME)
-    with booting(own):
+    shutil.copy(
+        get_snap_dir(other_config) / DB_FILE_NAME, get_snap_dir(local_config) / DB_FILE_NAME
+    )
+    with boot_member(local_config):
         pass
     assert "missing from the member list" in capfd.readouterr().err

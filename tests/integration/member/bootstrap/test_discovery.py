@@ -12,221 +12,246 @@ import pytest
 from kvorum.common.config import ServerConfig, parse_urls
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import MemberID
-from kvorum.member.bootstrap.discovery_v3 import join_discovery
-from kvorum.member.bootstrap.new_cluster import new_cluster
-from kvorum.member.membership import cluster_id, member_id
+from kvorum.member.bootstrap.discovery_v3 import register_and_wait_for_peers
+from kvorum.member.bootstrap.new_cluster import resolve_new_cluster
+from kvorum.member.membership import compute_cluster_id, compute_member_id
 from kvorum.member.server.booted import BootstrappedCluster
-from kvorum.member.server.errors import BadInitialCluster, DiscoveryFailed
-from tests.harness.binaries import Binaries
-from tests.harness.certificates import Authority
-from tests.harness.channels import Channel
-from tests.harness.loops import story
-from tests.harness.member import QUICK, MemberFactory
-from tests.harness.member import Member as Process
+from kvorum.member.server.errors import BadInitialClusterError, DiscoveryError
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.certificates import CertificateAuthority
+from tests.harness.channels import GrpcChannel
+from tests.harness.loops import async_test
+from tests.harness.member import FAST_ELECTION_FLAGS, MemberFactory
+from tests.harness.member import MemberProcess as MemberProcess
 from tests.harness.ports import free_port
-from tests.integration.member.bootstrap.boot_kit import config_of
-from tests.integration.member.bootstrap.peer_fakes import FakeHttp, FakeNames
+from tests.integration.member.bootstrap.boot_kit import make_member_config
+from tests.integration.member.bootstrap.peer_fakes import FakeHttpClient, FakeResolver
 
-STORY_SECONDS = 300.0
+TEST_TIMEOUT_SECONDS = 300.0
 
 
 @pytest.fixture(scope="module")
-def service(reference: Binaries, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Process]:
-    process = Process(reference.etcd, tmp_path_factory.mktemp("discovery"))
+def discovery_service(
+    etcd35: EtcdBinaries, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[MemberProcess]:
+    process = MemberProcess(etcd35.etcd, tmp_path_factory.mktemp("discovery"))
     process.start()
     yield process
     process.kill()
 
 
-class Keys:
+class RegistryClient:
     """What an operator does with the service."""
 
-    def __init__(self, service: Process) -> None:
-        self._channel = Channel("127.0.0.1", service.client_port)
+    def __init__(self, discovery_service: MemberProcess) -> None:
+        self._channel = GrpcChannel("127.0.0.1", discovery_service.client_port)
 
     async def put(self, key: str, value: str) -> None:
         request = pb.PutRequest(key=f"/_etcd/registry/{key}".encode(), value=value.encode())
         await self._channel.unary("/etcdserverpb.KV/Put", request.SerializeToString())
 
-    async def read(self, key: str) -> dict[str, str]:
+    async def get_prefix(self, key: str) -> dict[str, str]:
         prefix = f"/_etcd/registry/{key}".encode()
         request = pb.RangeRequest(key=prefix, range_end=prefix + b"\xff")
         body = await self._channel.unary("/etcdserverpb.KV/Range", request.SerializeToString())
-        found = pb.RangeResponse.FromString(body).kvs
-        return {kv.key[len(prefix) :].decode(): kv.value.decode() for kv in found}
+        kvs = pb.RangeResponse.FromString(body).kvs
+        return {kv.key[len(prefix) :].decode(): kv.value.decode() for kv in kvs}
 
-    async def call(self, method: str, request: Any) -> None:
+    async def call_rpc(self, method: str, request: Any) -> None:
         await self._channel.unary(f"/etcdserverpb.{method}", request.SerializeToString())
 
-    async def __aenter__(self) -> Keys:
+    async def __aenter__(self) -> RegistryClient:
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self._channel.close()
 
 
-def config(
-    folder: Path, service: Process, token: str, number: int = 1, **more: Any
+def make_discovery_config(
+    directory: Path, discovery_service: MemberProcess, token: str, number: int = 1, **overrides: Any
 ) -> ServerConfig:
     settings: dict[str, Any] = {
         "name": f"m{number}",
         "discovery_token": token,
-        "discovery_endpoints": (service.endpoint,),
+        "discovery_endpoints": (discovery_service.endpoint,),
         "initial_advertise_peer_urls": parse_urls(f"http://10.0.0.{number}:1"),
     }
-    return config_of(folder / str(number), **(settings | more))
+    return make_member_config(directory / str(number), **(settings | overrides))
 
 
-async def begun(config: ServerConfig) -> BootstrappedCluster:
-    async with asyncio.timeout(STORY_SECONDS):
-        return await new_cluster(config, FakeHttp(), FakeNames())
+async def bootstrap_cluster(config: ServerConfig) -> BootstrappedCluster:
+    async with asyncio.timeout(TEST_TIMEOUT_SECONDS):
+        return await resolve_new_cluster(config, FakeHttpClient(), FakeResolver())
 
 
-async def failure(config: ServerConfig) -> str:
-    with pytest.raises(DiscoveryFailed) as caught:
-        await begun(config)
-    return str(caught.value)
+async def expect_discovery_error(config: ServerConfig) -> str:
+    with pytest.raises(DiscoveryError) as exc_info:
+        await bootstrap_cluster(config)
+    return str(exc_info.value)
 
 
-@story
-async def test_three_members_find_each_other(tmp_path: Path, service: Process) -> None:
+@async_test
+async def test_three_members_find_each_other(
+    tmp_path: Path, discovery_service: MemberProcess
+) -> None:
     """Each waits for the others, and all come to the same cluster; the token counts for the ids. A
     fourth is too late. One whose first start was cut off registers again, and is let in."""
-    async with Keys(service) as keys:
-        await keys.put("three/_config/size", "3")
-        first = asyncio.ensure_future(begun(config(tmp_path, service, "three", 1)))
-        while not await keys.read("three/members"):
+    async with RegistryClient(discovery_service) as registry:
+        await registry.put("three/_config/size", "3")
+        first = asyncio.ensure_future(
+            bootstrap_cluster(make_discovery_config(tmp_path, discovery_service, "three", 1))
+        )
+        while not await registry.get_prefix("three/members"):
             assert not first.done()
-        second = asyncio.ensure_future(begun(config(tmp_path, service, "three", 2)))
-        while len(await keys.read("three/members")) < 2:
+        second = asyncio.ensure_future(
+            bootstrap_cluster(make_discovery_config(tmp_path, discovery_service, "three", 2))
+        )
+        while len(await registry.get_prefix("three/members")) < 2:
             assert not second.done()
-        third = await begun(config(tmp_path, service, "three", 3))
-        all_three = [await first, await second, third]
-        ids = [member_id([f"http://10.0.0.{i}:1"], "three") for i in (1, 2, 3)]
-        assert [who.member for who in all_three] == ids
-        assert {who.cluster for who in all_three} == {cluster_id(ids)}
-        assert [member.id for member in third.first] == sorted(ids)
-        assert all(who.first == third.first for who in all_three)
-        assert await keys.read("three/members/") == {
+        third = await bootstrap_cluster(
+            make_discovery_config(tmp_path, discovery_service, "three", 3)
+        )
+        results = [await first, await second, third]
+        ids = [compute_member_id([f"http://10.0.0.{i}:1"], "three") for i in (1, 2, 3)]
+        assert [result.member for result in results] == ids
+        assert {result.cluster for result in results} == {compute_cluster_id(ids)}
+        assert [member.id for member in third.initial_members] == sorted(ids)
+        assert all(result.initial_members == third.initial_members for result in results)
+        assert await registry.get_prefix("three/members/") == {
             f"{identity:x}": f"m{i}=http://10.0.0.{i}:1" for i, identity in enumerate(ids, 1)
         }
-        assert await failure(config(tmp_path, service, "three", 4)) == (
-            "failed to join discovery cluster (discovery: cluster is full)"
+        assert await expect_discovery_error(
+            make_discovery_config(tmp_path, discovery_service, "three", 4)
+        ) == ("failed to join discovery cluster (discovery: cluster is full)")
+        assert (
+            await bootstrap_cluster(make_discovery_config(tmp_path, discovery_service, "three", 2))
+            == results[1]
         )
-        assert await begun(config(tmp_path, service, "three", 2)) == all_three[1]
 
 
 @pytest.mark.parametrize("scheme", ["", "https://"])
-@story
-async def test_a_service_behind_tls(
-    tmp_path: Path, reference: Binaries, members: MemberFactory, scheme: str
+@async_test
+async def test_discovery_works_over_tls(
+    tmp_path: Path, etcd35: EtcdBinaries, members: MemberFactory, scheme: str
 ) -> None:
     """It wants a certificate, and has one itself. A bare endpoint is one for TLS if the other
     settings are."""
-    authority = Authority(tmp_path / "tls")
-    own, client = authority.issue("service"), authority.issue("client")
-    service = members(reference.etcd)
+    ca = CertificateAuthority(tmp_path / "tls")
+    server_cert, client_cert = ca.issue("service"), ca.issue("client")
+    discovery_service = members(etcd35.etcd)
     port = free_port()
-    service.flags += [
-        f"--listen-client-urls=http://{service.endpoint},https://127.0.0.1:{port}",
-        f"--cert-file={own.cert}",
-        f"--key-file={own.key}",
-        f"--trusted-ca-file={authority.ca}",
+    discovery_service.flags += [
+        f"--listen-client-urls=http://{discovery_service.endpoint},https://127.0.0.1:{port}",
+        f"--cert-file={server_cert.cert}",
+        f"--key-file={server_cert.key}",
+        f"--trusted-ca-file={ca.ca_file}",
         "--client-cert-auth",
     ]
-    service.start()
-    secure = {
+    discovery_service.start()
+    tls_settings = {
         "discovery_endpoints": (f"{scheme}127.0.0.1:{port}",),
-        "discovery_cert": client.cert,
-        "discovery_key": client.key,
-        "discovery_cacert": authority.ca,
+        "discovery_cert": client_cert.cert,
+        "discovery_key": client_cert.key,
+        "discovery_cacert": ca.ca_file,
     }
-    async with Keys(service) as keys:
-        await keys.put("tls/_config/size", "1")
-        await begun(config(tmp_path, service, "tls", **secure))
-        assert len(await keys.read("tls/members")) == 1
-    missing = secure | {"discovery_cacert": str(tmp_path / "none")}
-    text = await failure(config(tmp_path, service, "tls", **missing))
-    assert text.endswith("none: no such file or directory")
+    async with RegistryClient(discovery_service) as registry:
+        await registry.put("tls/_config/size", "1")
+        await bootstrap_cluster(
+            make_discovery_config(tmp_path, discovery_service, "tls", **tls_settings)
+        )
+        assert len(await registry.get_prefix("tls/members")) == 1
+    missing_ca = tls_settings | {"discovery_cacert": str(tmp_path / "none")}
+    message = await expect_discovery_error(
+        make_discovery_config(tmp_path, discovery_service, "tls", **missing_ca)
+    )
+    assert message.endswith("none: no such file or directory")
 
 
 @pytest.mark.parametrize(
-    ("size", "why"),
+    ("size", "reason"),
     [("", "discovery: size key not found"), ("none", "discovery: size key is bad")],
 )
-@story
-async def test_a_token_that_is_none(tmp_path: Path, service: Process, size: str, why: str) -> None:
-    async with Keys(service) as keys:
+@async_test
+async def test_token_with_missing_or_invalid_size_is_rejected(
+    tmp_path: Path, discovery_service: MemberProcess, size: str, reason: str
+) -> None:
+    async with RegistryClient(discovery_service) as registry:
         if size:
-            await keys.put("bad/_config/size", size)
-        text = await failure(config(tmp_path, service, "bad" if size else "unknown"))
-        assert text == f"failed to join discovery cluster ({why})"
+            await registry.put("bad/_config/size", size)
+        message = await expect_discovery_error(
+            make_discovery_config(tmp_path, discovery_service, "bad" if size else "unknown")
+        )
+        assert message == f"failed to join discovery cluster ({reason})"
 
 
 @pytest.mark.parametrize(
-    ("other", "why"),
+    ("registration", "reason"),
     [
         ("m2=10.0.0.2:1", "discovery: invalid peer URL"),
         ("m2=http://10.0.0.1:1", "has duplicate url"),
         ("m1=http://10.0.0.2:1", 'several members named "m1"'),
     ],
 )
-@story
-async def test_what_others_registered_makes_no_sense(
-    tmp_path: Path, service: Process, other: str, why: str
+@async_test
+async def test_invalid_peer_registration_is_rejected(
+    tmp_path: Path, discovery_service: MemberProcess, registration: str, reason: str
 ) -> None:
-    async with Keys(service) as keys:
-        token = f"odd{other.encode().hex()}"
-        await keys.put(f"{token}/_config/size", "2")
-        await keys.put(f"{token}/members/2", other)
-        with pytest.raises((DiscoveryFailed, BadInitialCluster), match=why):
-            await begun(config(tmp_path, service, token))
+    async with RegistryClient(discovery_service) as registry:
+        token = f"odd{registration.encode().hex()}"
+        await registry.put(f"{token}/_config/size", "2")
+        await registry.put(f"{token}/members/2", registration)
+        with pytest.raises((DiscoveryError, BadInitialClusterError), match=reason):
+            await bootstrap_cluster(make_discovery_config(tmp_path, discovery_service, token))
 
 
-def test_the_service_comes_late_and_goes_away(tmp_path: Path, reference: Binaries) -> None:
+def test_discovery_survives_service_outages(tmp_path: Path, etcd35: EtcdBinaries) -> None:
     """It is asked again and again, and what was registered before counts."""
 
-    async def story() -> None:
-        process = Process(reference.etcd, tmp_path / "service", flags=QUICK)
-        waits: list[int] = []
-        tried = asyncio.Event()
+    async def run_scenario() -> None:
+        process = MemberProcess(etcd35.etcd, tmp_path / "service", flags=FAST_ELECTION_FLAGS)
+        attempts: list[int] = []
+        retried = asyncio.Event()
 
-        def backoff(attempt: int) -> float:
-            waits.append(attempt)
-            tried.set()
+        def record_backoff(attempt: int) -> float:
+            attempts.append(attempt)
+            retried.set()
             return 0.05
 
-        settings = config(
+        config = make_discovery_config(
             tmp_path, process, "late", discovery_request_timeout=1.0, discovery_dial_timeout=0.5
         )
-        joining = asyncio.ensure_future(
-            join_discovery(settings, MemberID(1), "m1=http://10.0.0.1:1", backoff=backoff)
+        join_task = asyncio.ensure_future(
+            register_and_wait_for_peers(
+                config, MemberID(1), "m1=http://10.0.0.1:1", backoff=record_backoff
+            )
         )
         try:
-            await tried.wait()
+            await retried.wait()
             await asyncio.to_thread(process.spawn)
             await asyncio.to_thread(process.wait_ready)
-            async with Keys(process) as keys:
+            async with RegistryClient(process) as registry:
                 # The failures before it is there: no connection; then: no such token.
-                with pytest.raises(DiscoveryFailed, match="size key not found"):
-                    await joining
-                assert waits[:1] == [1]
-                await keys.put("late/_config/size", "2")
-                joining = asyncio.ensure_future(
-                    join_discovery(settings, MemberID(1), "m1=http://10.0.0.1:1", backoff=backoff)
+                with pytest.raises(DiscoveryError, match="size key not found"):
+                    await join_task
+                assert attempts[:1] == [1]
+                await registry.put("late/_config/size", "2")
+                join_task = asyncio.ensure_future(
+                    register_and_wait_for_peers(
+                        config, MemberID(1), "m1=http://10.0.0.1:1", backoff=record_backoff
+                    )
                 )
-                while not await keys.read("late/members"):
-                    assert not joining.done()
-            tried.clear()
+                while not await registry.get_prefix("late/members"):
+                    assert not join_task.done()
+            retried.clear()
             await asyncio.to_thread(process.kill)
-            await tried.wait()  # the watch broke
+            await retried.wait()  # the watch broke
             await asyncio.to_thread(process.start)
-            async with Keys(process) as keys:
-                await keys.put("late/members/2", "m2=http://10.0.0.2:1")
-                assert await joining == "m1=http://10.0.0.1:1,m2=http://10.0.0.2:1"
+            async with RegistryClient(process) as registry:
+                await registry.put("late/members/2", "m2=http://10.0.0.2:1")
+                assert await join_task == "m1=http://10.0.0.1:1,m2=http://10.0.0.2:1"
         finally:
-            joining.cancel()
+            join_task.cancel()
             if process.running:
                 await asyncio.to_thread(process.kill)
 
-    asyncio.run(asyncio.wait_for(story(), STORY_SECONDS))
+    asyncio.run(asyncio.wait_for(run_scenario(), TEST_TIMEOUT_SECONDS))

@@ -11,105 +11,126 @@ import pytest
 import uvloop
 
 from kvorum.common.config import ServerConfig, parse_urls
-from kvorum.member.bootstrap.discovery_srv import ask_dns
-from kvorum.member.bootstrap.names import LookupFailed
-from kvorum.member.bootstrap.new_cluster import new_cluster
-from kvorum.member.membership import member_id
+from kvorum.member.bootstrap.discovery_srv import discover_members_by_srv
+from kvorum.member.bootstrap.names import DnsLookupError
+from kvorum.member.bootstrap.new_cluster import resolve_new_cluster
+from kvorum.member.membership import compute_member_id
 from kvorum.member.server.booted import BootstrappedCluster
-from kvorum.member.server.errors import BadInitialCluster
-from tests.harness.dns_server import name_server
-from tests.harness.loops import story
-from tests.integration.member.bootstrap.boot_kit import config_of
-from tests.integration.member.bootstrap.peer_fakes import FakeHttp
+from kvorum.member.server.errors import BadInitialClusterError
+from tests.harness.dns_server import run_dns_server
+from tests.harness.loops import async_test
+from tests.integration.member.bootstrap.boot_kit import make_member_config
+from tests.integration.member.bootstrap.peer_fakes import FakeHttpClient
 
-PLAIN, SECURE = "_etcd-server._tcp.example.", "_etcd-server-ssl._tcp.example."
-HOSTS = {(f"{name}.example.", "A"): [f"10.0.0.{i}"] for i, name in enumerate("abc", 1)}
-THREE = ["0 0 2380 c.example.", "0 0 2380 a.example.", "0 5 2380 b.example."]
+HTTP_SERVICE, HTTPS_SERVICE = "_etcd-server._tcp.example.", "_etcd-server-ssl._tcp.example."
+A_RECORDS = {(f"{name}.example.", "A"): [f"10.0.0.{i}"] for i, name in enumerate("abc", 1)}
+SRV_RECORDS = ["0 0 2380 c.example.", "0 0 2380 a.example.", "0 5 2380 b.example."]
 
 
-def config(folder: Path, advertised: str = "http://b.example:2380", **more: Any) -> ServerConfig:
+def make_srv_config(
+    directory: Path, advertised: str = "http://b.example:2380", **overrides: Any
+) -> ServerConfig:
     settings = {"discovery_srv": "example", "initial_advertise_peer_urls": parse_urls(advertised)}
-    return config_of(folder, **(settings | more))
+    return make_member_config(directory, **(settings | overrides))
 
 
-def told(config: ServerConfig, records: Mapping[tuple[str, str], list[str]]) -> str:
-    async def ask() -> str:
-        async with name_server(HOSTS | dict(records)) as names:
-            return await ask_dns(config, names)
+def discover_cluster(config: ServerConfig, records: Mapping[tuple[str, str], list[str]]) -> str:
+    async def query_dns() -> str:
+        async with run_dns_server(A_RECORDS | dict(records)) as resolver:
+            return await discover_members_by_srv(config, resolver)
 
-    return uvloop.run(ask())
-
-
-def refused(config: ServerConfig, records: Mapping[tuple[str, str], list[str]]) -> str:
-    with pytest.raises(BadInitialCluster) as caught:
-        told(config, records)
-    text = str(caught.value)
-    assert text.startswith("error setting up initial cluster: ")
-    return text
+    return uvloop.run(query_dns())
 
 
-def test_every_record_is_a_member(tmp_path: Path) -> None:
+def expect_discovery_error(
+    config: ServerConfig, records: Mapping[tuple[str, str], list[str]]
+) -> str:
+    with pytest.raises(BadInitialClusterError) as exc_info:
+        discover_cluster(config, records)
+    message = str(exc_info.value)
+    assert message.startswith("error setting up initial cluster: ")
+    return message
+
+
+def test_each_srv_record_becomes_member(tmp_path: Path) -> None:
     """Ours has our name, whether we advertise a name or an address."""
     expected = "m=http://b.example:2380,0=http://a.example:2380,1=http://c.example:2380"
     for advertised in ("http://b.example:2380", "http://10.0.0.2:2380"):
-        assert told(config(tmp_path, advertised), {(PLAIN, "SRV"): THREE}) == expected
+        assert (
+            discover_cluster(
+                make_srv_config(tmp_path, advertised), {(HTTP_SERVICE, "SRV"): SRV_RECORDS}
+            )
+            == expected
+        )
 
 
-def test_the_ids_follow_from_the_names_in_the_records(tmp_path: Path) -> None:
-    async def begin() -> BootstrappedCluster:
-        async with name_server(HOSTS | {(PLAIN, "SRV"): THREE}) as names:
-            return await new_cluster(config(tmp_path, "http://10.0.0.2:2380"), FakeHttp(), names)
+def test_member_ids_are_derived_from_srv_host_names(tmp_path: Path) -> None:
+    async def bootstrap_cluster() -> BootstrappedCluster:
+        async with run_dns_server(A_RECORDS | {(HTTP_SERVICE, "SRV"): SRV_RECORDS}) as resolver:
+            return await resolve_new_cluster(
+                make_srv_config(tmp_path, "http://10.0.0.2:2380"), FakeHttpClient(), resolver
+            )
 
-    who = asyncio.run(begin())
-    ids = {name: member_id([f"http://{name}.example:2380"], "tok1") for name in "abc"}
-    assert who.member == ids["b"]
-    assert [member.id for member in who.first] == sorted(ids.values())
-
-
-def test_secure_members(tmp_path: Path) -> None:
-    text = told(config(tmp_path, "https://b.example:2380"), {(SECURE, "SRV"): THREE})
-    assert text.startswith("m=https://b.example:2380,0=https://a.example:2380")
+    result = asyncio.run(bootstrap_cluster())
+    ids = {name: compute_member_id([f"http://{name}.example:2380"], "tok1") for name in "abc"}
+    assert result.member == ids["b"]
+    assert [member.id for member in result.initial_members] == sorted(ids.values())
 
 
-def test_a_suffix_of_the_service(tmp_path: Path) -> None:
-    made = config(tmp_path, discovery_srv_name="blue")
-    records = {("_etcd-server-blue._tcp.example.", "SRV"): THREE[2:]}
-    assert told(made, records) == "m=http://b.example:2380"
-    assert "_etcd-server-ssl-blue._tcp.example" in refused(made, {(PLAIN, "SRV"): THREE})
+def test_ssl_records_yield_https_urls(tmp_path: Path) -> None:
+    initial_cluster = discover_cluster(
+        make_srv_config(tmp_path, "https://b.example:2380"), {(HTTPS_SERVICE, "SRV"): SRV_RECORDS}
+    )
+    assert initial_cluster.startswith("m=https://b.example:2380,0=https://a.example:2380")
 
 
-def test_no_records(tmp_path: Path) -> None:
-    assert refused(config(tmp_path), {}) == (
+def test_srv_name_is_appended_to_service(tmp_path: Path) -> None:
+    config = make_srv_config(tmp_path, discovery_srv_name="blue")
+    records = {("_etcd-server-blue._tcp.example.", "SRV"): SRV_RECORDS[2:]}
+    assert discover_cluster(config, records) == "m=http://b.example:2380"
+    assert "_etcd-server-ssl-blue._tcp.example" in expect_discovery_error(
+        config, {(HTTP_SERVICE, "SRV"): SRV_RECORDS}
+    )
+
+
+def test_discovery_fails_without_records(tmp_path: Path) -> None:
+    assert expect_discovery_error(make_srv_config(tmp_path), {}) == (
         "error setting up initial cluster: error querying DNS SRV records for _etcd-server-ssl"
         " lookup _etcd-server-ssl._tcp.example: no such host; error querying DNS SRV records for"
         " _etcd-server lookup _etcd-server._tcp.example: no such host"
     )
 
 
-def test_none_of_the_records_is_ours(tmp_path: Path) -> None:
-    text = refused(config(tmp_path, "http://10.0.0.9:2380"), {(PLAIN, "SRV"): THREE})
-    assert text.endswith('cannot find local etcd member "m" in SRV records')
+def test_discovery_fails_without_local_record(tmp_path: Path) -> None:
+    message = expect_discovery_error(
+        make_srv_config(tmp_path, "http://10.0.0.9:2380"), {(HTTP_SERVICE, "SRV"): SRV_RECORDS}
+    )
+    assert message.endswith('cannot find local etcd member "m" in SRV records')
 
 
-def test_our_record_is_of_the_other_kind(tmp_path: Path) -> None:
+def test_discovery_fails_on_scheme_mismatch(tmp_path: Path) -> None:
     """Nobody could reach us as the record says."""
-    text = refused(config(tmp_path), {(SECURE, "SRV"): THREE[2:]})
+    message = expect_discovery_error(
+        make_srv_config(tmp_path), {(HTTPS_SERVICE, "SRV"): SRV_RECORDS[2:]}
+    )
     assert (
         "bootstrap at https://b.example:2380 from DNS for etcd-server-ssl has scheme mismatch with"
         " expected peer http://b.example:2380"
-    ) in text
+    ) in message
 
 
-def test_targets_that_are_unknown_are_passed_over(tmp_path: Path) -> None:
-    records = {(PLAIN, "SRV"): ["0 0 2380 z.example.", THREE[2]]}
-    assert told(config(tmp_path), records) == "m=http://b.example:2380"
-    assert "z.example" in refused(config(tmp_path), {(PLAIN, "SRV"): ["0 0 2380 z.example."]})
+def test_unresolvable_targets_are_skipped(tmp_path: Path) -> None:
+    records = {(HTTP_SERVICE, "SRV"): ["0 0 2380 z.example.", SRV_RECORDS[2]]}
+    assert discover_cluster(make_srv_config(tmp_path), records) == "m=http://b.example:2380"
+    assert "z.example" in expect_discovery_error(
+        make_srv_config(tmp_path), {(HTTP_SERVICE, "SRV"): ["0 0 2380 z.example."]}
+    )
 
 
-@story
-async def test_a_name_server_that_is_gone(tmp_path: Path) -> None:
-    async with name_server({}) as names:
+@async_test
+async def test_lookup_fails_when_name_server_is_down(tmp_path: Path) -> None:
+    async with run_dns_server({}) as resolver:
         pass
-    names._asking.lifetime = 0.2
-    with pytest.raises(LookupFailed, match=r"lookup _x\._tcp\.example: "):
-        await names.services("x", "example")
+    resolver._dns_client.lifetime = 0.2
+    with pytest.raises(DnsLookupError, match=r"lookup _x\._tcp\.example: "):
+        await resolver.resolve_srv("x", "example")

@@ -8,8 +8,8 @@ import pytest
 
 from kvorum.common.config import ServerConfig
 from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.bootstrap.force_new import Forced, force_new_cluster
-from kvorum.member.bootstrap.start import Booted
+from kvorum.member.bootstrap.force_new import ForcedClusterLog, build_forced_cluster_log
+from kvorum.member.bootstrap.start import BootState
 from kvorum.member.membership import ClusterMember, RaftCluster, changes
 from kvorum.member.raft.codec import decode_conf_change, encode_conf_change
 from kvorum.member.raft.types import (
@@ -20,211 +20,242 @@ from kvorum.member.raft.types import (
     EntryType,
     HardState,
 )
-from kvorum.member.server.apply.meta import write_applied
-from kvorum.member.server.errors import BadDataDirectory, LostLog
-from kvorum.member.server.repair.manifest import Fault
-from kvorum.member.wal.reading import START, ReadResult, read_log
+from kvorum.member.server.apply.meta import write_consistent_index
+from kvorum.member.server.errors import BadDataDirectoryError, LogLossError
+from kvorum.member.server.repair.manifest import StorageFault
+from kvorum.member.wal.reading import INITIAL_SNAPSHOT, ReadResult, read_log
 from kvorum.member.wal.snapshot import SnapshotRecord
-from tests.harness.buckets import DictBuckets
+from tests.harness.buckets import InMemoryBackend
 from tests.integration.member.bootstrap.boot_kit import (
-    ME,
-    PEER,
-    booting,
-    config_of,
-    refusal,
-    wal_dir,
+    LOCAL_ID,
+    PEER_URL,
+    boot_member,
+    expect_boot_error,
+    get_wal_dir,
+    make_member_config,
 )
 
-LOCAL, B, C = MemberID(5), MemberID(3), MemberID(9)
-URLS = ("http://localhost:2380",)
-Removed = ConfChangeType.REMOVE_NODE
+SURVIVOR_ID, PEER_B, PEER_C = MemberID(5), MemberID(3), MemberID(9)
+SURVIVOR_URLS = ("http://localhost:2380",)
+REMOVE_NODE = ConfChangeType.REMOVE_NODE
 
 
-def cluster_of(*members: MemberID, learners: tuple[MemberID, ...] = ()) -> RaftCluster:
-    made = RaftCluster(0xC, LOCAL, DictBuckets(), max_learners=9)
+def make_cluster(*members: MemberID, learners: tuple[MemberID, ...] = ()) -> RaftCluster:
+    cluster = RaftCluster(0xC, SURVIVOR_ID, InMemoryBackend(), max_learners=9)
     for member in (*members, *learners):
-        made.add(ClusterMember(member, (f"http://{member}:1",), is_learner=member in learners))
-    return made
+        cluster.add(ClusterMember(member, (f"http://{member}:1",), is_learner=member in learners))
+    return cluster
 
 
-def adding(member: MemberID, *, learner: bool = False) -> ConfChange:
-    return changes.adding(ClusterMember(member, (f"http://{member}:1",), is_learner=learner))
+def make_add_change(member: MemberID, *, learner: bool = False) -> ConfChange:
+    return changes.make_add_change(
+        ClusterMember(member, (f"http://{member}:1",), is_learner=learner)
+    )
 
 
-def entry(index: int, change: ConfChange | None = None, term: int = 2) -> Entry:
+def make_entry(index: int, change: ConfChange | None = None, term: int = 2) -> Entry:
     kind, data = (EntryType.NORMAL, b"") if change is None else encode_conf_change(change)
     return Entry(Term(term), Index(index), kind, data)
 
 
-def forced(
+def run_force_new_cluster(
     entries: list[Entry],
     cluster: RaftCluster,
     *,
     applied: int = 0,
     commit: int = 0,
-    start: SnapshotRecord = START,
-) -> Forced:
-    log = ReadResult(b"", HardState(Term(2), B, Index(commit)), entries)
-    return force_new_cluster(log, start, Index(applied), cluster, URLS)
+    start: SnapshotRecord = INITIAL_SNAPSHOT,
+) -> ForcedClusterLog:
+    log = ReadResult(b"", HardState(Term(2), PEER_B, Index(commit)), entries)
+    return build_forced_cluster_log(log, start, Index(applied), cluster, SURVIVOR_URLS)
 
 
-def changes_of(entries: list[Entry]) -> list[tuple[ConfChangeType, MemberID]]:
-    return [(change.type, change.node_id) for change in map(_decoded, entries)]
+def summarize_conf_changes(entries: list[Entry]) -> list[tuple[ConfChangeType, MemberID]]:
+    return [(change.type, change.node_id) for change in map(_decode_change_entry, entries)]
 
 
-def _decoded(entry: Entry) -> ConfChange:
+def _decode_change_entry(entry: Entry) -> ConfChange:
     assert entry.type is EntryType.CONF_CHANGE
     return decode_conf_change(entry.data)
 
 
-def test_everybody_else_is_removed() -> None:
-    log = [entry(index) for index in range(1, 6)]
-    made = forced(log, cluster_of(C, LOCAL, B), applied=5, commit=5)
-    assert made.kept == log
-    assert changes_of(made.added) == [(Removed, B), (Removed, C)]
-    assert [(e.term, e.index) for e in made.added] == [(2, 6), (2, 7)]
-    assert made.hard_state == HardState(Term(2), B, Index(7))
+def test_all_other_members_are_removed() -> None:
+    log = [make_entry(index) for index in range(1, 6)]
+    result = run_force_new_cluster(
+        log, make_cluster(PEER_C, SURVIVOR_ID, PEER_B), applied=5, commit=5
+    )
+    assert result.retained == log
+    assert summarize_conf_changes(result.added) == [(REMOVE_NODE, PEER_B), (REMOVE_NODE, PEER_C)]
+    assert [(e.term, e.index) for e in result.added] == [(2, 6), (2, 7)]
+    assert result.hard_state == HardState(Term(2), PEER_B, Index(7))
 
 
-def test_what_the_commit_index_does_not_cover_is_kept() -> None:
+def test_entries_beyond_commit_index_are_preserved() -> None:
     """It lags behind what was acknowledged; so did the last changes of the cluster."""
-    log = [entry(1), entry(2, adding(C)), entry(3, changes.removing(B)), entry(4)]
-    made = forced(log, cluster_of(LOCAL, B), applied=1, commit=1)
-    assert made.kept == log
-    assert changes_of(made.added) == [(Removed, C)]
-    assert made.hard_state.commit == 5
+    log = [
+        make_entry(1),
+        make_entry(2, make_add_change(PEER_C)),
+        make_entry(3, changes.make_remove_change(PEER_B)),
+        make_entry(4),
+    ]
+    result = run_force_new_cluster(log, make_cluster(SURVIVOR_ID, PEER_B), applied=1, commit=1)
+    assert result.retained == log
+    assert summarize_conf_changes(result.added) == [(REMOVE_NODE, PEER_C)]
+    assert result.hard_state.commit == 5
 
 
 def test_learners_are_removed_too() -> None:
-    log = [entry(1, adding(C, learner=True))]
-    made = forced(log, cluster_of(LOCAL, learners=(B,)))
-    assert changes_of(made.added) == [(Removed, B), (Removed, C)]
+    log = [make_entry(1, make_add_change(PEER_C, learner=True))]
+    result = run_force_new_cluster(log, make_cluster(SURVIVOR_ID, learners=(PEER_B,)))
+    assert summarize_conf_changes(result.added) == [(REMOVE_NODE, PEER_B), (REMOVE_NODE, PEER_C)]
 
 
-@pytest.mark.parametrize("logged", [False, True])
-def test_a_learner_becomes_a_voter_first(logged: bool) -> None:
-    log = [entry(1, adding(LOCAL, learner=True) if logged else None)]
-    made = forced(log, cluster_of(B, learners=() if logged else (LOCAL,)))
-    first, second = map(_decoded, made.added)
+@pytest.mark.parametrize("only_in_log", [False, True])
+def test_local_learner_is_promoted_before_removals(only_in_log: bool) -> None:
+    log = [make_entry(1, make_add_change(SURVIVOR_ID, learner=True) if only_in_log else None)]
+    result = run_force_new_cluster(
+        log, make_cluster(PEER_B, learners=() if only_in_log else (SURVIVOR_ID,))
+    )
+    first, second = map(_decode_change_entry, result.added)
     assert changes.is_promotion(first)
-    assert (first.node_id, second.type, second.node_id) == (LOCAL, Removed, B)
+    assert (first.node_id, second.type, second.node_id) == (SURVIVOR_ID, REMOVE_NODE, PEER_B)
 
 
-def test_a_member_whose_addition_did_not_arrive_yet_adds_itself() -> None:
-    made = forced([entry(1, adding(B)), entry(2, adding(C))], cluster_of())
-    first, *others = map(_decoded, made.added)
-    assert changes.member_of(first) == ClusterMember(LOCAL, URLS)
-    assert [change.node_id for change in others] == [B, C]
+def test_member_adds_itself_if_missing_from_log() -> None:
+    result = run_force_new_cluster(
+        [make_entry(1, make_add_change(PEER_B)), make_entry(2, make_add_change(PEER_C))],
+        make_cluster(),
+    )
+    first, *others = map(_decode_change_entry, result.added)
+    assert changes.parse_change_member(first) == ClusterMember(SURVIVOR_ID, SURVIVOR_URLS)
+    assert [change.node_id for change in others] == [PEER_B, PEER_C]
 
 
-@pytest.mark.parametrize("logged", [False, True])
-def test_a_member_that_was_removed_has_to_stay_away(logged: bool) -> None:
-    cluster = cluster_of(LOCAL, B)
-    if not logged:
-        cluster.remove(LOCAL)
-    log = [entry(1, changes.removing(LOCAL) if logged else None)]
-    with pytest.raises(BadDataDirectory, match="was removed from its cluster"):
-        forced(log, cluster)
+@pytest.mark.parametrize("only_in_log", [False, True])
+def test_removed_member_cannot_force_new_cluster(only_in_log: bool) -> None:
+    cluster = make_cluster(SURVIVOR_ID, PEER_B)
+    if not only_in_log:
+        cluster.remove(SURVIVOR_ID)
+    log = [make_entry(1, changes.make_remove_change(SURVIVOR_ID) if only_in_log else None)]
+    with pytest.raises(BadDataDirectoryError, match="was removed from its cluster"):
+        run_force_new_cluster(log, cluster)
 
 
-def test_leftovers_behind_a_received_snapshot_are_dropped() -> None:
+def test_stale_entries_after_received_snapshot_are_dropped() -> None:
     """The snapshot, of term 3, replaced a log whose entries of term 1 are still in the file."""
     start = SnapshotRecord(Index(10), Term(3))
-    stale = [entry(index, term=1) for index in (11, 12)]
-    made = forced(stale, cluster_of(LOCAL, B), applied=10, commit=10, start=start)
-    assert made.kept == []
-    assert [(e.index, e.term) for e in made.added] == [(11, 3)]
-    fresh = [entry(11, term=3), entry(12, term=4), entry(13, term=2)]
-    assert forced(fresh, cluster_of(LOCAL), applied=10, start=start).kept == fresh[:2]
+    stale = [make_entry(index, term=1) for index in (11, 12)]
+    result = run_force_new_cluster(
+        stale, make_cluster(SURVIVOR_ID, PEER_B), applied=10, commit=10, start=start
+    )
+    assert result.retained == []
+    assert [(e.index, e.term) for e in result.added] == [(11, 3)]
+    fresh = [make_entry(11, term=3), make_entry(12, term=4), make_entry(13, term=2)]
+    assert (
+        run_force_new_cluster(fresh, make_cluster(SURVIVOR_ID), applied=10, start=start).retained
+        == fresh[:2]
+    )
 
 
 # In a data directory
 
 
-def of_three(folder: Path) -> ServerConfig:
+def create_three_member_data_dir(directory: Path) -> ServerConfig:
     """A member of three, with 20 entries, 15 of them applied and 17 known as committed."""
     others = ["http://127.0.0.1:1", "http://127.0.0.1:2"]
-    config = config_of(folder, initial_cluster=f"m={PEER},a={others[0]},b={others[1]}")
-    with booting(config) as booted:
-        fill(booted)
+    config = make_member_config(
+        directory, initial_cluster=f"m={PEER_URL},a={others[0]},b={others[1]}"
+    )
+    with boot_member(config) as booted:
+        populate_log_and_database(booted)
     return config
 
 
-def fill(booted: Booted) -> None:
-    first = booted.storage.entries(Index(1), Index(4), 1 << 20)
+def populate_log_and_database(booted: BootState) -> None:
+    initial_entries = booted.storage.entries(Index(1), Index(4), 1 << 20)
     cluster = RaftCluster(booted.cluster.id, booted.cluster.local, booted.backend)
-    for each in first:
-        cluster.add(ClusterMember.from_json(decode_conf_change(each.data).context))
-    write_applied(booted.backend, Index(15), Term(1))
-    entries = [entry(index, term=1) for index in range(4, 21)]
+    for entry in initial_entries:
+        cluster.add(ClusterMember.from_json(decode_conf_change(entry.data).context))
+    write_consistent_index(booted.backend, Index(15), Term(1))
+    entries = [make_entry(index, term=1) for index in range(4, 21)]
     booted.wal.write(booted.wal.encode(HardState(Term(1), NONE, Index(17)), entries))
 
 
-def test_a_member_of_three_becomes_one(tmp_path: Path) -> None:
-    config = of_three(tmp_path)
-    with booting(config) as booted:  # without the flag
+def test_flag_commits_removal_of_other_members_to_wal(tmp_path: Path) -> None:
+    config = create_three_member_data_dir(tmp_path)
+    with boot_member(config) as booted:  # without the flag
         assert len(booted.storage.initial_state()[1].voters) == 3
         assert booted.storage.last_index() == 20
-    alone = config_of(tmp_path, force_new_cluster=True)
-    with booting(alone) as booted:
+    force_config = make_member_config(tmp_path, force_new_cluster=True)
+    with boot_member(force_config) as booted:
         state, conf = booted.storage.initial_state()
         assert len(conf.voters) == 3  # as of what is applied
         assert (booted.applied, state.commit, booted.storage.last_index()) == (15, 22, 22)
         added = booted.storage.entries(Index(21), Index(23), 1 << 20)
-        assert {node for _, node in changes_of(added)} == set(conf.voters) - {ME}
-    assert len(read_log(wal_dir(config)).entries) == 22
-    assert read_log(wal_dir(config)).hard_state.commit == 22
+        assert {node for _, node in summarize_conf_changes(added)} == set(conf.voters) - {LOCAL_ID}
+    assert len(read_log(get_wal_dir(config)).entries) == 22
+    assert read_log(get_wal_dir(config)).hard_state.commit == 22
 
 
 @pytest.mark.parametrize("force", [False, True])
-def test_a_start_that_was_cut_off_goes_on(tmp_path: Path, force: bool) -> None:
+def test_interrupted_forced_start_resumes(tmp_path: Path, force: bool) -> None:
     """Nothing of it was applied yet; the log says all, with the flag and without it."""
-    config = of_three(tmp_path)
-    with booting(config_of(tmp_path, force_new_cluster=True)):
+    config = create_three_member_data_dir(tmp_path)
+    with boot_member(make_member_config(tmp_path, force_new_cluster=True)):
         pass
-    with booting(config_of(tmp_path, force_new_cluster=force)) as booted:
+    with boot_member(make_member_config(tmp_path, force_new_cluster=force)) as booted:
         assert (booted.applied, booted.storage.last_index()) == (15, 22)
         assert booted.storage.initial_state()[0].commit == 22
-    assert len(read_log(wal_dir(config)).entries) == 22
+    assert len(read_log(get_wal_dir(config)).entries) == 22
 
 
-def test_a_member_that_was_removed_does_not_start(tmp_path: Path) -> None:
-    config = of_three(tmp_path)
-    with booting(config) as booted:
-        RaftCluster(booted.cluster.id, booted.cluster.local, booted.backend).remove(ME)
-    text = refusal(config_of(tmp_path, force_new_cluster=True), BadDataDirectory)
-    assert text.startswith(f"member {ME:x} was removed from its cluster")
+def test_removed_member_fails_to_start_with_flag(tmp_path: Path) -> None:
+    config = create_three_member_data_dir(tmp_path)
+    with boot_member(config) as booted:
+        RaftCluster(booted.cluster.id, booted.cluster.local, booted.backend).remove(LOCAL_ID)
+    message = expect_boot_error(
+        make_member_config(tmp_path, force_new_cluster=True), BadDataDirectoryError
+    )
+    assert message.startswith(f"member {LOCAL_ID:x} was removed from its cluster")
 
 
-def test_a_flag_that_was_left_in_removes_nobody(tmp_path: Path) -> None:
+def test_leftover_flag_removes_no_members(tmp_path: Path) -> None:
     """The start before had it, too, and others have joined since. One start without it, and it
     counts again."""
-    config, forced = config_of(tmp_path), config_of(tmp_path, force_new_cluster=True)
-    with booting(forced) as booted:
-        add = entry(2, adding(B), term=1)
+    config, force_config = (
+        make_member_config(tmp_path),
+        make_member_config(tmp_path, force_new_cluster=True),
+    )
+    with boot_member(force_config) as booted:
+        add = make_entry(2, make_add_change(PEER_B), term=1)
         booted.wal.write(booted.wal.encode(HardState(Term(1), NONE, Index(2)), [add]))
     for _ in range(2):
-        with booting(forced) as booted:
+        with boot_member(force_config) as booted:
             assert booted.storage.last_index() == 2
-    with booting(config) as booted:
+    with boot_member(config) as booted:
         assert booted.storage.last_index() == 2
-    with booting(forced) as booted:
+    with boot_member(force_config) as booted:
         [removal] = booted.storage.entries(Index(3), Index(4), 1 << 20)
-        assert changes_of([removal]) == [(Removed, B)]
+        assert summarize_conf_changes([removal]) == [(REMOVE_NODE, PEER_B)]
 
 
-def test_a_leftover_flag_does_not_accept_a_lost_log(tmp_path: Path) -> None:
-    config, forced = of_three(tmp_path), config_of(tmp_path, force_new_cluster=True)
-    with booting(forced) as booted:
+def test_leftover_flag_does_not_override_lost_log_error(tmp_path: Path) -> None:
+    config, force_config = (
+        create_three_member_data_dir(tmp_path),
+        make_member_config(tmp_path, force_new_cluster=True),
+    )
+    with boot_member(force_config) as booted:
         removed = booted.removed_by_log
-        assert removed == booted.cluster.members.keys() - {ME}
-    with booting(forced) as booted:
+        assert removed == booted.cluster.members.keys() - {LOCAL_ID}
+    with boot_member(force_config) as booted:
         assert booted.removed_by_log == removed  # although the removals have not been applied
-        booted.manifest.update(fault=Fault.LOG_LOST)
-    refusal(forced, LostLog)
-    refusal(config, LostLog)
-    refusal(forced, LostLog)  # a start that has failed may have been that of a second process
+        booted.manifest.update(fault=StorageFault.LOG_LOST)
+    expect_boot_error(force_config, LogLossError)
+    expect_boot_error(config, LogLossError)
+    expect_boot_error(
+        force_config, LogLossError
+    )  # a start that has failed may have been that of a second process
     (Path(config.member_dir) / "forced-new-cluster").unlink()
-    with booting(forced) as booted:
-        assert booted.manifest.facts.was_forced
-        assert booted.manifest.facts.fault == Fault.NONE
+    with boot_member(force_config) as booted:
+        assert booted.manifest.data.was_forced
+        assert booted.manifest.data.fault == StorageFault.NONE

@@ -10,149 +10,153 @@ import pytest
 
 from kvorum.common.config import parse_urls
 from kvorum.common.types import MemberID
-from kvorum.member.bootstrap.initial import parse_initial
-from kvorum.member.bootstrap.join import join
+from kvorum.member.bootstrap.initial import build_initial_cluster
+from kvorum.member.bootstrap.join import join_existing_cluster
 from kvorum.member.bootstrap.same_urls import UrlMatcher
 from kvorum.member.bootstrap.start import bootstrap
 from kvorum.member.membership import ClusterMember
-from kvorum.member.peer.http_client import HttpReply
+from kvorum.member.peer.http_client import ClientResponse
 from kvorum.member.raft.types import EMPTY_HARD_STATE, ConfState
 from kvorum.member.server.booted import BootstrappedCluster
-from kvorum.member.server.errors import CannotJoin
-from tests.integration.member.bootstrap.boot_kit import config_of
+from kvorum.member.server.errors import ClusterJoinError
+from tests.integration.member.bootstrap.boot_kit import make_member_config
 from tests.integration.member.bootstrap.peer_fakes import (
-    FakeHttp,
-    FakeNames,
-    members_reply,
-    reply,
-    version_reply,
+    FakeHttpClient,
+    FakeResolver,
+    make_members_response,
+    make_response,
+    make_version_response,
 )
 
-A, B, ME = "http://10.0.0.1:1", "http://10.0.0.2:1", "http://10.0.0.9:1"
-INITIAL = f"a={A},b={B},m={ME}"
-ONE = ClusterMember(MemberID(1), (A,), "a", ("http://c:1",))
-TWO = ClusterMember(MemberID(2), (B,), "b", ("http://c:2",))
-NEW = ClusterMember(MemberID(9), (ME,))
+URL_A, URL_B, LOCAL_URL = "http://10.0.0.1:1", "http://10.0.0.2:1", "http://10.0.0.9:1"
+INITIAL_CLUSTER = f"a={URL_A},b={URL_B},m={LOCAL_URL}"
+MEMBER_A = ClusterMember(MemberID(1), (URL_A,), "a", ("http://c:1",))
+MEMBER_B = ClusterMember(MemberID(2), (URL_B,), "b", ("http://c:2",))
+NEW_MEMBER = ClusterMember(MemberID(9), (LOCAL_URL,))
 
 
-def cluster(*members: ClusterMember, version: str = "3.7.0", going_down: str = "false") -> FakeHttp:
+def make_fake_cluster(
+    *members: ClusterMember, version: str = "3.7.0", downgrade_enabled: str = "false"
+) -> FakeHttpClient:
     """All members but the new one answer."""
-    replies: dict[str, HttpReply] = {}
-    for url in (A, B):
-        replies[f"{url}/members"] = members_reply(*members)
-        replies[f"{url}/version"] = version_reply(version)
-        replies[f"{url}/downgrade/enabled"] = reply(going_down)
-    return FakeHttp(replies)
+    responses: dict[str, ClientResponse] = {}
+    for url in (URL_A, URL_B):
+        responses[f"{url}/members"] = make_members_response(*members)
+        responses[f"{url}/version"] = make_version_response(version)
+        responses[f"{url}/downgrade/enabled"] = make_response(downgrade_enabled)
+    return FakeHttpClient(responses)
 
 
-def joined(
-    folder: Path,
-    http: FakeHttp,
-    initial: str = INITIAL,
-    names: FakeNames | None = None,
+def join_cluster(
+    directory: Path,
+    http: FakeHttpClient,
+    initial: str = INITIAL_CLUSTER,
+    resolver: FakeResolver | None = None,
     **settings: Any,
 ) -> BootstrappedCluster:
-    config = config_of(folder, initial_cluster_state="existing", **settings)
+    config = make_member_config(directory, initial_cluster_state="existing", **settings)
 
-    async def ask() -> BootstrappedCluster:
-        matcher = UrlMatcher(names or FakeNames(), patience=0)
-        return await join(config, parse_initial(initial, "m", "tok"), http, matcher)
+    async def run_join() -> BootstrappedCluster:
+        matcher = UrlMatcher(resolver or FakeResolver(), timeout=0)
+        return await join_existing_cluster(
+            config, build_initial_cluster(initial, "m", "tok"), http, matcher
+        )
 
-    return asyncio.run(ask())
-
-
-def test_the_cluster_tells_who_we_are(tmp_path: Path) -> None:
-    who = joined(tmp_path, cluster(TWO, NEW, ONE))
-    assert who == BootstrappedCluster(MemberID(9), 0xABC, remotes=[ONE, TWO])
+    return asyncio.run(run_join())
 
 
-def test_names_of_hosts_count_as_their_addresses(tmp_path: Path) -> None:
-    names = FakeNames({"a.example": "10.0.0.1", "m.example": "10.0.0.9"})
-    initial = f"a=http://a.example:1,b={B},m=http://m.example:1"
-    http = cluster(ONE, TWO, NEW)
-    http.replies["http://a.example:1/members"] = http.replies[f"{A}/members"]
-    assert joined(tmp_path, http, initial, names).member == 9
+def test_member_and_cluster_ids_come_from_peers(tmp_path: Path) -> None:
+    result = join_cluster(tmp_path, make_fake_cluster(MEMBER_B, NEW_MEMBER, MEMBER_A))
+    assert result == BootstrappedCluster(MemberID(9), 0xABC, remotes=[MEMBER_A, MEMBER_B])
 
 
-def test_the_first_that_answers_is_asked(tmp_path: Path) -> None:
-    http = cluster(ONE, TWO, NEW)
-    del http.replies[f"{A}/members"]
-    assert joined(tmp_path, http).member == 9
-    asked = [(place, seconds) for place, seconds in http.asked if place.endswith("/members")]
-    assert asked == [(f"{A}/members", 10.0), (f"{B}/members", 10.0)]
-    assert (f"{A}/version", 7.0) in http.asked
+def test_host_names_match_their_resolved_addresses(tmp_path: Path) -> None:
+    resolver = FakeResolver({"a.example": "10.0.0.1", "m.example": "10.0.0.9"})
+    initial = f"a=http://a.example:1,b={URL_B},m=http://m.example:1"
+    http = make_fake_cluster(MEMBER_A, MEMBER_B, NEW_MEMBER)
+    http.responses["http://a.example:1/members"] = http.responses[f"{URL_A}/members"]
+    assert join_cluster(tmp_path, http, initial, resolver).member == 9
 
 
-def test_a_member_that_does_not_know_us_yet_is_passed_over(tmp_path: Path) -> None:
+def test_member_list_comes_from_first_reachable_peer(tmp_path: Path) -> None:
+    http = make_fake_cluster(MEMBER_A, MEMBER_B, NEW_MEMBER)
+    del http.responses[f"{URL_A}/members"]
+    assert join_cluster(tmp_path, http).member == 9
+    requests = [(url, timeout) for url, timeout in http.requests if url.endswith("/members")]
+    assert requests == [(f"{URL_A}/members", 10.0), (f"{URL_B}/members", 10.0)]
+    assert (f"{URL_A}/version", 7.0) in http.requests
+
+
+def test_peer_with_stale_member_list_is_skipped(tmp_path: Path) -> None:
     """A leader whose quorum we are needed for cannot tell the others of us before we are there."""
-    http = cluster(ONE, TWO, NEW)
-    for known in [(), (ONE, TWO)]:
-        http.replies[f"{A}/members"] = members_reply(*known)
-        assert joined(tmp_path, http).member == 9
-    http.replies[f"{B}/members"] = members_reply(TWO)
-    with pytest.raises(CannotJoin, match=r"1=a.* 2=b.*: member count is unequal"):
-        joined(tmp_path, http)
-    del http.replies[f"{B}/members"]
-    with pytest.raises(CannotJoin, match="member count is unequal"):
-        joined(tmp_path, http)
+    http = make_fake_cluster(MEMBER_A, MEMBER_B, NEW_MEMBER)
+    for stale_members in [(), (MEMBER_A, MEMBER_B)]:
+        http.responses[f"{URL_A}/members"] = make_members_response(*stale_members)
+        assert join_cluster(tmp_path, http).member == 9
+    http.responses[f"{URL_B}/members"] = make_members_response(MEMBER_B)
+    with pytest.raises(ClusterJoinError, match=r"1=a.* 2=b.*: member count is unequal"):
+        join_cluster(tmp_path, http)
+    del http.responses[f"{URL_B}/members"]
+    with pytest.raises(ClusterJoinError, match="member count is unequal"):
+        join_cluster(tmp_path, http)
 
 
 @pytest.mark.parametrize(
-    "odd",
+    "malformed",
     [
-        reply("not JSON", cluster="abc"),
-        reply("{}", cluster="abc"),
-        reply('[{"id":"x"}]', cluster="abc"),
-        reply('[{"id":1,"peerURLs":7}]', cluster="abc"),
-        reply("[]"),
-        reply("[]", cluster="xyz"),
-        reply(b"\xff", cluster="abc"),
-        reply("404 page not found\n", status=404),
+        make_response("not JSON", cluster="abc"),
+        make_response("{}", cluster="abc"),
+        make_response('[{"id":"x"}]', cluster="abc"),
+        make_response('[{"id":1,"peerURLs":7}]', cluster="abc"),
+        make_response("[]"),
+        make_response("[]", cluster="xyz"),
+        make_response(b"\xff", cluster="abc"),
+        make_response("404 page not found\n", status=404),
     ],
 )
-def test_odd_answers_are_passed_over(tmp_path: Path, odd: HttpReply) -> None:
-    http = cluster(ONE, TWO, NEW)
-    http.replies[f"{A}/members"] = odd
-    assert joined(tmp_path, http).member == 9
-    http.replies[f"{B}/members"] = odd
-    with pytest.raises(CannotJoin, match="could not retrieve cluster information"):
-        joined(tmp_path, http)
+def test_malformed_responses_are_skipped(tmp_path: Path, malformed: ClientResponse) -> None:
+    http = make_fake_cluster(MEMBER_A, MEMBER_B, NEW_MEMBER)
+    http.responses[f"{URL_A}/members"] = malformed
+    assert join_cluster(tmp_path, http).member == 9
+    http.responses[f"{URL_B}/members"] = malformed
+    with pytest.raises(ClusterJoinError, match="could not retrieve cluster information"):
+        join_cluster(tmp_path, http)
 
 
 @pytest.mark.parametrize(
-    ("members", "why"),
+    ("members", "reason"),
     [
         ([], "failed to get raft cluster member(s) from the given URLs"),
-        ([ONE, TWO], "member count is unequal"),
+        ([MEMBER_A, MEMBER_B], "member count is unequal"),
         (
-            [ONE, TWO, ClusterMember(MemberID(9), ("http://10.0.0.8:1",))],
+            [MEMBER_A, MEMBER_B, ClusterMember(MemberID(9), ("http://10.0.0.8:1",))],
             "PeerURLs: no match found for existing member (9, [http://10.0.0.8:1]), last resolver"
-            f' error (resolved urls: "http://10.0.0.8:1" != "{ME}")',
+            f' error (resolved urls: "http://10.0.0.8:1" != "{LOCAL_URL}")',
         ),
     ],
 )
-def test_another_cluster_than_configured(
-    tmp_path: Path, members: list[ClusterMember], why: str
+def test_join_fails_if_members_differ_from_config(
+    tmp_path: Path, members: list[ClusterMember], reason: str
 ) -> None:
-    with pytest.raises(CannotJoin) as caught:
-        joined(tmp_path, cluster(*members))
-    text = str(caught.value)
-    assert text.endswith(why)
-    start = "error validating peerURLs {ClusterID:abc" if members else "cannot fetch cluster info"
-    assert text.startswith(start)
+    with pytest.raises(ClusterJoinError) as exc_info:
+        join_cluster(tmp_path, make_fake_cluster(*members))
+    message = str(exc_info.value)
+    assert message.endswith(reason)
+    prefix = "error validating peerURLs {ClusterID:abc" if members else "cannot fetch cluster info"
+    assert message.startswith(prefix)
 
 
-def test_nobody_answers(tmp_path: Path) -> None:
-    with pytest.raises(CannotJoin) as caught:
-        joined(tmp_path, FakeHttp())
-    assert str(caught.value) == (
+def test_join_fails_if_no_peer_responds(tmp_path: Path) -> None:
+    with pytest.raises(ClusterJoinError) as exc_info:
+        join_cluster(tmp_path, FakeHttpClient())
+    assert str(exc_info.value) == (
         "cannot fetch cluster info from peer urls:"
         " could not retrieve cluster information from the given URLs"
     )
 
 
 @pytest.mark.parametrize(
-    ("version", "going_down", "fits"),
+    ("version", "downgrade_enabled", "compatible"),
     [
         ("3.0.0", "false", True),
         ("3.5.0", "false", True),
@@ -166,47 +170,60 @@ def test_nobody_answers(tmp_path: Path) -> None:
         ("3.7.0", "nonsense", True),
     ],
 )
-def test_versions(tmp_path: Path, version: str, going_down: str, fits: bool) -> None:
-    http = cluster(ONE, TWO, NEW, version=version, going_down=going_down)
-    if fits:
-        assert joined(tmp_path, http).member == 9
+def test_join_requires_compatible_cluster_version(
+    tmp_path: Path, version: str, downgrade_enabled: str, compatible: bool
+) -> None:
+    http = make_fake_cluster(
+        MEMBER_A, MEMBER_B, NEW_MEMBER, version=version, downgrade_enabled=downgrade_enabled
+    )
+    if compatible:
+        assert join_cluster(tmp_path, http).member == 9
         return
-    with pytest.raises(CannotJoin, match=r"^incompatible with current running cluster$"):
-        joined(tmp_path, http)
+    with pytest.raises(ClusterJoinError, match=r"^incompatible with current running cluster$"):
+        join_cluster(tmp_path, http)
 
 
-def test_one_member_may_be_down_while_we_join(tmp_path: Path) -> None:
-    http = cluster(ONE, TWO, NEW)
-    del http.replies[f"{A}/version"], http.replies[f"{A}/downgrade/enabled"]
-    assert joined(tmp_path, http).member == 9
-    http.replies[f"{B}/version"] = version_reply("3.9.0")
-    with pytest.raises(CannotJoin):
-        joined(tmp_path, http)
-    del http.replies[f"{B}/version"]
-    with pytest.raises(CannotJoin):
-        joined(tmp_path, http)
+def test_version_check_tolerates_unreachable_peer(tmp_path: Path) -> None:
+    http = make_fake_cluster(MEMBER_A, MEMBER_B, NEW_MEMBER)
+    del http.responses[f"{URL_A}/version"], http.responses[f"{URL_A}/downgrade/enabled"]
+    assert join_cluster(tmp_path, http).member == 9
+    http.responses[f"{URL_B}/version"] = make_version_response("3.9.0")
+    with pytest.raises(ClusterJoinError):
+        join_cluster(tmp_path, http)
+    del http.responses[f"{URL_B}/version"]
+    with pytest.raises(ClusterJoinError):
+        join_cluster(tmp_path, http)
 
 
-def test_too_many_learners(tmp_path: Path) -> None:
-    learners = [ClusterMember(m.id, m.peer_urls, m.name, is_learner=True) for m in (TWO, NEW)]
-    with pytest.raises(CannotJoin, match=r"^membership: too many learner members in cluster$"):
-        joined(tmp_path, cluster(ONE, *learners))
-    assert joined(tmp_path, cluster(ONE, *learners), max_learners=2).member == 9
+def test_join_fails_with_too_many_learners(tmp_path: Path) -> None:
+    learners = [
+        ClusterMember(m.id, m.peer_urls, m.name, is_learner=True) for m in (MEMBER_B, NEW_MEMBER)
+    ]
+    with pytest.raises(
+        ClusterJoinError, match=r"^membership: too many learner members in cluster$"
+    ):
+        join_cluster(tmp_path, make_fake_cluster(MEMBER_A, *learners))
+    assert (
+        join_cluster(tmp_path, make_fake_cluster(MEMBER_A, *learners), max_learners=2).member == 9
+    )
 
 
-def test_the_log_of_a_member_that_joins_is_empty(tmp_path: Path) -> None:
+def test_joining_member_starts_with_empty_log(tmp_path: Path) -> None:
     """It must not begin with entries of its own; a start that was cut off goes on waiting, though
     the cluster may be another one by now."""
-    config = config_of(
+    config = make_member_config(
         tmp_path,
         initial_cluster_state="existing",
-        initial_cluster=INITIAL,
-        initial_advertise_peer_urls=parse_urls(ME),
+        initial_cluster=INITIAL_CLUSTER,
+        initial_advertise_peer_urls=parse_urls(LOCAL_URL),
     )
-    for http, remotes in ((cluster(ONE, TWO, NEW), [ONE, TWO]), (FakeHttp(), [])):
+    for http, remotes in (
+        (make_fake_cluster(MEMBER_A, MEMBER_B, NEW_MEMBER), [MEMBER_A, MEMBER_B]),
+        (FakeHttpClient(), []),
+    ):
 
-        async def boot(http: FakeHttp = http) -> None:
-            booted = await bootstrap(config, asyncio.get_running_loop(), http, FakeNames())
+        async def bootstrap_and_check(http: FakeHttpClient = http) -> None:
+            booted = await bootstrap(config, asyncio.get_running_loop(), http, FakeResolver())
             try:
                 assert (booted.cluster.local, booted.cluster.id) == (9, 0xABC)
                 assert booted.cluster.members == {}
@@ -217,4 +234,4 @@ def test_the_log_of_a_member_that_joins_is_empty(tmp_path: Path) -> None:
                 booted.wal.close()
                 booted.backend.close()
 
-        asyncio.run(boot())
+        asyncio.run(bootstrap_and_check())

@@ -8,48 +8,64 @@ from pathlib import Path
 import pytest
 
 from kvorum.common.types import MemberID
-from kvorum.member.bootstrap.new_cluster import new_cluster
+from kvorum.member.bootstrap.new_cluster import resolve_new_cluster
 from kvorum.member.membership import ClusterMember
 from kvorum.member.server.booted import BootstrappedCluster
-from kvorum.member.server.errors import BadInitialCluster
-from tests.integration.member.bootstrap.boot_kit import ME, PEER, config_of
-from tests.integration.member.bootstrap.peer_fakes import FakeHttp, FakeNames, members_reply
+from kvorum.member.server.errors import BadInitialClusterError
+from tests.integration.member.bootstrap.boot_kit import LOCAL_ID, PEER_URL, make_member_config
+from tests.integration.member.bootstrap.peer_fakes import (
+    FakeHttpClient,
+    FakeResolver,
+    make_members_response,
+)
 
-A, B = "http://10.0.0.1:1", "http://10.0.0.2:1"
-OTHER = ClusterMember(MemberID(1), (A,), "a", ("http://c:1",))
+URL_A, URL_B = "http://10.0.0.1:1", "http://10.0.0.2:1"
+OTHER_MEMBER = ClusterMember(MemberID(1), (URL_A,), "a", ("http://c:1",))
 
 
-def begun(folder: Path, http: FakeHttp) -> BootstrappedCluster:
-    config = config_of(folder, initial_cluster=f"m={PEER},b={B},a={A}")
-    return asyncio.run(new_cluster(config, http, FakeNames()))
+def bootstrap_cluster(directory: Path, http: FakeHttpClient) -> BootstrappedCluster:
+    config = make_member_config(directory, initial_cluster=f"m={PEER_URL},b={URL_B},a={URL_A}")
+    return asyncio.run(resolve_new_cluster(config, http, FakeResolver()))
 
 
-def test_the_others_are_not_there_yet(tmp_path: Path) -> None:
-    http = FakeHttp()
-    who = begun(tmp_path, http)
-    assert http.asked == [(f"{A}/members", 1.0), (f"{B}/members", 1.0)]
-    assert who.member == ME
-    assert [member.name for member in who.first] == [
-        member.name for member in sorted(who.first, key=lambda member: member.id)
+def test_bootstrap_succeeds_before_peers_start(tmp_path: Path) -> None:
+    http = FakeHttpClient()
+    result = bootstrap_cluster(tmp_path, http)
+    assert http.requests == [(f"{URL_A}/members", 1.0), (f"{URL_B}/members", 1.0)]
+    assert result.member == LOCAL_ID
+    assert [member.name for member in result.initial_members] == [
+        member.name for member in sorted(result.initial_members, key=lambda member: member.id)
     ]
-    assert {member.name for member in who.first} == {"m", "a", "b"}
-    assert not who.remotes
+    assert {member.name for member in result.initial_members} == {"m", "a", "b"}
+    assert not result.remotes
 
 
 @pytest.mark.parametrize(
     "members",
     [
-        (OTHER,),  # another cluster, or a list without us
-        (OTHER, ClusterMember(ME, (PEER,), "m")),  # we never were ready
+        (OTHER_MEMBER,),  # another cluster, or a list without us
+        (OTHER_MEMBER, ClusterMember(LOCAL_ID, (PEER_URL,), "m")),  # we never were ready
     ],
 )
-def test_the_others_do_not_know_that_we_ran(
+def test_bootstrap_succeeds_if_peers_have_no_record_of_previous_run(
     tmp_path: Path, members: tuple[ClusterMember, ...]
 ) -> None:
-    assert begun(tmp_path, FakeHttp({f"{B}/members": members_reply(*members)})).member == ME
+    assert (
+        bootstrap_cluster(
+            tmp_path, FakeHttpClient({f"{URL_B}/members": make_members_response(*members)})
+        ).member
+        == LOCAL_ID
+    )
 
 
-def test_the_others_know_that_we_ran(tmp_path: Path) -> None:
-    ran = ClusterMember(ME, (PEER,), "m", ("http://c:2",))
-    with pytest.raises(BadInitialCluster, match=f"^member {ME:x} has already been bootstrapped$"):
-        begun(tmp_path, FakeHttp({f"{B}/members": members_reply(OTHER, ran)}))
+def test_already_bootstrapped_member_is_rejected(tmp_path: Path) -> None:
+    published_member = ClusterMember(LOCAL_ID, (PEER_URL,), "m", ("http://c:2",))
+    with pytest.raises(
+        BadInitialClusterError, match=f"^member {LOCAL_ID:x} has already been bootstrapped$"
+    ):
+        bootstrap_cluster(
+            tmp_path,
+            FakeHttpClient(
+                {f"{URL_B}/members": make_members_response(OTHER_MEMBER, published_member)}
+            ),
+        )

@@ -12,113 +12,120 @@ from kvorum.member.backend import Backend
 from kvorum.member.bootstrap import restart
 from kvorum.member.membership import ClusterMember
 from kvorum.member.raft.types import ConfState, Entry, EntryType
-from kvorum.member.server.errors import BadDataDirectory
-from kvorum.member.snap.bolt_writer import write_buckets
+from kvorum.member.server.errors import BadDataDirectoryError
+from kvorum.member.snap.bolt_writer import write_bolt_file
 from tests.integration.member.bootstrap.boot_kit import (
-    ME,
-    PEER,
-    begin,
-    booting,
-    config_of,
-    refusal,
-    snap_dir,
+    LOCAL_ID,
+    PEER_URL,
+    boot_member,
+    create_data_dir,
+    expect_boot_error,
+    get_snap_dir,
+    make_member_config,
     write_snapshot,
 )
 
-OTHER = ClusterMember(MemberID(0xB), ("http://10.0.0.2:1",), "b", ("http://c:2",))
+OTHER_MEMBER = ClusterMember(MemberID(0xB), ("http://10.0.0.2:1",), "b", ("http://c:2",))
 
 
-def received(config: ServerConfig, index: int, *, applied: int | None = None) -> Path:
+def write_snapshot_db(config: ServerConfig, index: int, *, applied: int | None = None) -> Path:
     """Save a database as of entry ``index``, in which there are two members."""
-    path = snap_dir(config) / f"{index:016x}.snap.db"
-    own = ClusterMember(ME, (PEER,), "m")
-    number = index if applied is None else applied
-    meta = [(b"consistent_index", number.to_bytes(8, "big")), (b"term", (1).to_bytes(8, "big"))]
-    members = sorted((b"%x" % member.id, member.to_json()) for member in (own, OTHER))
-    write_buckets(path, {b"members": [members], b"meta": [meta]})
+    path = get_snap_dir(config) / f"{index:016x}.snap.db"
+    local_member = ClusterMember(LOCAL_ID, (PEER_URL,), "m")
+    consistent_index = index if applied is None else applied
+    meta = [
+        (b"consistent_index", consistent_index.to_bytes(8, "big")),
+        (b"term", (1).to_bytes(8, "big")),
+    ]
+    members = sorted(
+        (b"%x" % member.id, member.to_json()) for member in (local_member, OTHER_MEMBER)
+    )
+    write_bolt_file(path, {b"members": [members], b"meta": [meta]})
     return path
 
 
-def behind(folder: Path) -> ServerConfig:
+def create_data_dir_behind_snapshot(directory: Path) -> ServerConfig:
     """A log that begins at a snapshot which the database has not reached."""
-    config = config_of(folder)
-    begin(config, entries=20, applied=12)
-    with booting(config) as booted:
+    config = make_member_config(directory)
+    create_data_dir(config, entries=20, applied=12)
+    with boot_member(config) as booted:
         write_snapshot(booted, 15)
     return config
 
 
-def test_it_is_put_in_its_place(tmp_path: Path) -> None:
-    config = behind(tmp_path)
-    path = received(config, 15)
-    older = received(config, 7)
+def test_restart_installs_snapshot_db(tmp_path: Path) -> None:
+    config = create_data_dir_behind_snapshot(tmp_path)
+    path = write_snapshot_db(config, 15)
+    older = write_snapshot_db(config, 7)
     for _ in range(2):  # the second time it is there
-        with booting(config) as booted:
+        with boot_member(config) as booted:
             assert (booted.applied, booted.term, booted.snapshot_index) == (15, 1, 15)
-            assert booted.cluster.members[OTHER.id] == OTHER
-            assert booted.storage.initial_state()[1] == ConfState((OTHER.id, ME))
+            assert booted.cluster.members[OTHER_MEMBER.id] == OTHER_MEMBER
+            assert booted.storage.initial_state()[1] == ConfState((OTHER_MEMBER.id, LOCAL_ID))
             assert booted.storage.last_index() == 20
         assert not path.exists()
         assert not older.exists()
-    assert list(snap_dir(config).glob("tmp*")) == []
+    assert list(get_snap_dir(config).glob("tmp*")) == []
 
 
-def test_cut_off_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_install_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Before the converted database is in its place, the received one is kept."""
-    config = behind(tmp_path)
-    path = received(config, 15)
-    reached: list[str] = []
+    config = create_data_dir_behind_snapshot(tmp_path)
+    path = write_snapshot_db(config, 15)
+    converted_names: list[str] = []
 
-    async def cut(self: Backend, converted: Path) -> None:
-        reached.append(converted.name)
+    async def interrupt_replace(self: Backend, converted: Path) -> None:
+        converted_names.append(converted.name)
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patched:
-        patched.setattr(Backend, "replace", cut)
-        with pytest.raises(KeyboardInterrupt), booting(config):
+        patched.setattr(Backend, "replace", interrupt_replace)
+        with pytest.raises(KeyboardInterrupt), boot_member(config):
             pass
-    assert reached == ["tmp-kvorum.mdb"]
+    assert converted_names == ["tmp-kvorum.mdb"]
     assert path.exists()
-    with booting(config) as booted:
+    with boot_member(config) as booted:
         assert booted.applied == 15
     assert not path.exists()
 
 
-def test_one_of_another_snapshot_is_not_taken(tmp_path: Path) -> None:
-    config = behind(tmp_path)
-    received(config, 14)
-    text = refusal(config, BadDataDirectory)
-    assert text.endswith("kvorum.mdb ends at entry 12, before the snapshot at entry 15")
+def test_restart_ignores_snapshot_db_with_other_index(tmp_path: Path) -> None:
+    config = create_data_dir_behind_snapshot(tmp_path)
+    write_snapshot_db(config, 14)
+    message = expect_boot_error(config, BadDataDirectoryError)
+    assert message.endswith("kvorum.mdb ends at entry 12, before the snapshot at entry 15")
 
 
-def test_one_that_holds_less_than_its_name_says(tmp_path: Path) -> None:
+def test_snapshot_db_older_than_its_file_name_is_rejected(tmp_path: Path) -> None:
     """It is kept, so that the member says the same at each start."""
-    config = behind(tmp_path)
-    path = received(config, 15, applied=13)
-    assert "kvorum.mdb ends at entry 13, before" in refusal(config, BadDataDirectory)
+    config = create_data_dir_behind_snapshot(tmp_path)
+    path = write_snapshot_db(config, 15, applied=13)
+    assert "kvorum.mdb ends at entry 13, before" in expect_boot_error(config, BadDataDirectoryError)
     assert path.exists()
 
 
-def test_one_that_is_not_needed_any_more_is_left_alone(
+def test_obsolete_snapshot_db_is_not_imported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    config = config_of(tmp_path)
-    begin(config, entries=20, applied=18)
-    with booting(config) as booted:
+    config = make_member_config(tmp_path)
+    create_data_dir(config, entries=20, applied=18)
+    with boot_member(config) as booted:
         write_snapshot(booted, 15)
-    received(config, 15)
-    monkeypatch.delattr(restart, "import_go_database")
-    with booting(config) as booted:
+    write_snapshot_db(config, 15)
+    monkeypatch.delattr(restart, "import_bolt_database")
+    with boot_member(config) as booted:
         assert booted.applied == 18
 
 
-def test_a_lost_database_behind_a_received_snapshot(tmp_path: Path) -> None:
+def test_lost_database_cannot_be_rebuilt_after_received_snapshot(tmp_path: Path) -> None:
     """The log before it is full of holes, and the snapshot's database was given up."""
-    config = config_of(tmp_path)
-    with booting(config) as booted:
+    config = make_member_config(tmp_path)
+    with boot_member(config) as booted:
         write_snapshot(booted, 50)
-        beyond = Entry(Term(1), Index(51), EntryType.NORMAL, b"")
-        booted.wal.write(booted.wal.encode(None, [beyond]))
-    for path in snap_dir(config).glob("kvorum.mdb*"):
+        next_entry = Entry(Term(1), Index(51), EntryType.NORMAL, b"")
+        booted.wal.write(booted.wal.encode(None, [next_entry]))
+    for path in get_snap_dir(config).glob("kvorum.mdb*"):
         path.write_bytes(b"")
-    assert "is empty, and cannot be rebuilt from the log" in refusal(config, BadDataDirectory)
+    assert "is empty, and cannot be rebuilt from the log" in expect_boot_error(
+        config, BadDataDirectoryError
+    )

@@ -7,21 +7,23 @@ import asyncio
 import pytest
 
 from kvorum.member.bootstrap.same_urls import UrlMatcher
-from tests.integration.member.bootstrap.peer_fakes import FakeNames
+from tests.integration.member.bootstrap.peer_fakes import FakeResolver
 
-HOSTS = {"a.example": "10.0.0.1", "b.example": "10.0.0.2", "six.example": "fd00::1"}
+HOST_ADDRESSES = {"a.example": "10.0.0.1", "b.example": "10.0.0.2", "six.example": "fd00::1"}
 
 
-def difference(ours: list[str], theirs: list[str], names: FakeNames | None = None) -> str:
-    async def compare() -> str:
-        matcher = UrlMatcher(names or FakeNames(HOSTS), patience=0.05, interval=0.01)
-        return await matcher.difference(ours, theirs)
+def describe_mismatch(
+    left: list[str], right: list[str], resolver: FakeResolver | None = None
+) -> str:
+    async def compare_urls() -> str:
+        matcher = UrlMatcher(resolver or FakeResolver(HOST_ADDRESSES), timeout=0.05, interval=0.01)
+        return await matcher.describe_mismatch(left, right)
 
-    return asyncio.run(compare())
+    return asyncio.run(compare_urls())
 
 
 @pytest.mark.parametrize(
-    ("ours", "theirs"),
+    ("left", "right"),
     [
         (["http://10.0.0.1:1"], ["http://10.0.0.1:1"]),
         (["http://10.0.0.1:1", "http://10.0.0.2:1"], ["http://10.0.0.2:1", "http://10.0.0.1:1"]),
@@ -32,26 +34,26 @@ def difference(ours: list[str], theirs: list[str], names: FakeNames | None = Non
         (["unix://m:1"], ["unix://m:1"]),
     ],
 )
-def test_nobody_need_be_asked(ours: list[str], theirs: list[str]) -> None:
-    names = FakeNames()
-    assert difference(ours, theirs, names) == ""
-    assert names.asked == []
+def test_equivalent_urls_match_without_dns_lookup(left: list[str], right: list[str]) -> None:
+    resolver = FakeResolver()
+    assert describe_mismatch(left, right, resolver) == ""
+    assert resolver.lookups == []
 
 
 @pytest.mark.parametrize(
-    ("ours", "theirs"),
+    ("left", "right"),
     [
         (["http://a.example:1"], ["http://10.0.0.1:1"]),
         (["http://a.example:1", "http://b.example:1"], ["http://10.0.0.2:1", "http://10.0.0.1:1"]),
         (["http://six.example:1"], ["http://[fd00::1]:1"]),
     ],
 )
-def test_names_are_looked_up(ours: list[str], theirs: list[str]) -> None:
-    assert difference(ours, theirs) == ""
+def test_host_names_are_resolved(left: list[str], right: list[str]) -> None:
+    assert describe_mismatch(left, right) == ""
 
 
 @pytest.mark.parametrize(
-    ("ours", "theirs", "why"),
+    ("left", "right", "reason"),
     [
         (
             ["http://10.0.0.1:1"],
@@ -83,5 +85,5 @@ def test_names_are_looked_up(ours: list[str], theirs: list[str]) -> None:
         (["unix://m:1"], ["unix://m:2"], 'resolved urls: "unix://m:1" != "unix://m:2"'),
     ],
 )
-def test_differences(ours: list[str], theirs: list[str], why: str) -> None:
-    assert why in difference(ours, theirs)
+def test_mismatch_is_described(left: list[str], right: list[str], reason: str) -> None:
+    assert reason in describe_mismatch(left, right)

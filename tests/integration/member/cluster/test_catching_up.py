@@ -25,19 +25,19 @@ from kvorum.member.server.snapshots import index_aside, install, sending
 from kvorum.member.server.snapshots.install import SnapshotInstaller
 from kvorum.member.snap.errors import SnapError
 from tests.harness import wire
-from tests.harness.embedded import story
-from tests.harness.inprocess_cluster import Node, TestCluster, cluster_of
-from tests.harness.parts import flat
+from tests.harness.embedded import async_test
+from tests.harness.inprocess_cluster import InProcessCluster, InProcessNode, run_inprocess_cluster
+from tests.harness.parts import flatten_chunks
 
 
 @pytest.fixture(params=["bolt", "image"], autouse=True)
-def format(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+def snapshot_format(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """As what databases are sent."""
-    monkeypatch.setattr(wire, "IMAGES", request.param == "image")
+    monkeypatch.setattr(wire, "SEND_RAW_DATABASES", request.param == "image")
     return str(request.param)
 
 
-SHORT: dict[str, Any] = {
+SHORT_LOG_SETTINGS: dict[str, Any] = {
     "snapshot_catchup_entries": 10,
     "snapshot_count": 50,
     "backend_batch_interval": 0.005,
@@ -45,50 +45,50 @@ SHORT: dict[str, Any] = {
 """A log that is soon too short."""
 
 
-async def fill(node: Node, count: int, value: str = "v") -> None:
+async def put_keys(node: InProcessNode, count: int, value: str = "v") -> None:
     for first in range(0, count, 100):
         keys = range(first, min(first + 100, count))
         await asyncio.gather(*(node.put(f"key{i}", f"{value}{i}") for i in keys))
 
 
-async def cut_log(leader: Node, above: int) -> None:
+async def write_until_log_compacted(leader: InProcessNode, index: int) -> None:
     """Until the leader's log in memory begins after what a member has. An attempt to send the
     database holds it for a while, and it is cut with the entries that come then."""
-    storage = leader.server.upkeep.snapshots.storage
+    storage = leader.server.maintenance.snapshots.storage
     async with asyncio.timeout(20):
-        while storage.first_index() <= above + 1:
+        while storage.first_index() <= index + 1:
             await leader.put("cut")
             await asyncio.sleep(0.005)
 
 
 @asynccontextmanager
-async def left_behind(
-    folder: Path, **settings: Any
-) -> AsyncIterator[tuple[TestCluster, Node, Node]]:
+async def start_cluster_with_lagging_member(
+    directory: Path, **settings: Any
+) -> AsyncIterator[tuple[InProcessCluster, InProcessNode, InProcessNode]]:
     """A cluster, its leader, and a member that is cut off and has missed what the log has lost."""
-    async with cluster_of(folder, **SHORT | settings) as cluster:
-        leader = await cluster.leader()
-        away = cluster.followers(leader)[0]
-        await cluster.agree()
-        cluster.wire.isolate(away.id)
-        await fill(leader, 300)
-        await cut_log(leader, away.server.consensus.applier.index)
-        yield cluster, leader, away
+    async with run_inprocess_cluster(directory, **SHORT_LOG_SETTINGS | settings) as cluster:
+        leader = await cluster.wait_for_leader()
+        lagging = cluster.get_followers(leader)[0]
+        await cluster.wait_for_same_state()
+        cluster.network.isolate(lagging.id)
+        await put_keys(leader, 300)
+        await write_until_log_compacted(leader, lagging.server.consensus.applier.index)
+        yield cluster, leader, lagging
 
 
-@story
-async def test_one_that_was_away_for_too_long_gets_the_database(tmp_path: Path) -> None:
-    async with cluster_of(tmp_path, **SHORT) as cluster:
-        leader = await cluster.leader()
-        away, other = cluster.followers(leader)
+@async_test
+async def test_lagging_member_catches_up_from_snapshot(tmp_path: Path) -> None:
+    async with run_inprocess_cluster(tmp_path, **SHORT_LOG_SETTINGS) as cluster:
+        leader = await cluster.wait_for_leader()
+        lagging, other = cluster.get_followers(leader)
         await leader.propose("lease_grant", pb.LeaseGrantRequest(ID=7, TTL=1000))
         await leader.propose("put", pb.PutRequest(key=b"leased", lease=7))
-        await cluster.agree()
-        behind = away.server.consensus.applier.index
+        await cluster.wait_for_same_state()
+        applied_index = lagging.server.consensus.applier.index
         changes: list[bytes] = []
-        watch_all(away, changes)
-        cluster.wire.isolate(away.id)
-        await fill(leader, 500)
+        watch_all_keys(lagging, changes)
+        cluster.network.isolate(lagging.id)
+        await put_keys(leader, 500)
         await leader.propose("lease_revoke", pb.LeaseRevokeRequest(ID=7))
         await leader.propose("lease_grant", pb.LeaseGrantRequest(ID=8, TTL=1000))
         await leader.propose("compaction", pb.CompactionRequest(revision=100))
@@ -96,53 +96,56 @@ async def test_one_that_was_away_for_too_long_gets_the_database(tmp_path: Path) 
         await leader.propose("alarm", alarm)
         alarm.action = pb.AlarmRequest.DEACTIVATE
         await other.propose("alarm", alarm)
-        await cut_log(leader, behind)
-        cluster.wire.heal()
-        await cluster.agree()
-        assert [member for member, _ in cluster.wire.snapshots] == [away.id]
-        assert flat(away.server.state.lessor.leases(2)) == [8]
-        assert away.server.state.store.compact_rev == 100
-        assert away.server.state.cluster.members == leader.server.state.cluster.members
+        await write_until_log_compacted(leader, applied_index)
+        cluster.network.heal()
+        await cluster.wait_for_same_state()
+        assert [member for member, _ in cluster.network.snapshots] == [lagging.id]
+        assert flatten_chunks(lagging.server.state.lessor.iter_id_batches(2)) == [8]
+        assert lagging.server.state.store.compact_rev == 100
+        assert lagging.server.state.cluster.members == leader.server.state.cluster.members
         assert (
-            away.server.consensus.applier.conf_state == leader.server.consensus.applier.conf_state
+            lagging.server.consensus.applier.conf_state
+            == leader.server.consensus.applier.conf_state
         )
-        await cluster.until("removed", lambda: not received(away))
+        await cluster.wait_until("removed", lambda: not list_received_snapshots(lagging))
         # It goes on like any other.
-        await away.put("after", "1")
-        await cluster.agree()
-        assert await away.get("after") == "1"
-        assert away.server.telemetry.server.snapshot_applying.value == 0
+        await lagging.put("after", "1")
+        await cluster.wait_for_same_state()
+        assert await lagging.get("after") == "1"
+        assert lagging.server.telemetry.server.snapshot_applying.value == 0
 
 
-@story
-async def test_the_index_is_there_when_the_database_comes(
-    tmp_path: Path, format: str, monkeypatch: pytest.MonkeyPatch
+@async_test
+async def test_key_index_is_ready_when_snapshot_is_installed(
+    tmp_path: Path, snapshot_format: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else the loop would stand still while all records are read, of which there may be many
     millions. A leader of our kind sends it, and for a file of etcd's another process makes it."""
-    monkeypatch.setattr(index_aside, "SMALL", 0 if format == "bolt" else 1 << 40)
-    async with cluster_of(tmp_path, **SHORT) as cluster:
-        leader = await cluster.leader()
-        away = cluster.followers(leader)[0]
-        await cluster.agree()
-        cluster.wire.isolate(away.id)
-        await fill(leader, 500)
-        await leader.server.state.store.indexer.write()
-        await cut_log(leader, away.server.consensus.applier.index)
-        await fill(leader, 100, "later")
-        cluster.wire.heal()
-        await cluster.agree()
-        index = away.server.state.store.index
-        assert index.stored is not None
-        assert index.changes < 500  # only what came later
-        assert await away.get("key99") == "later99"
-        assert await away.get("key499") == "v499"
+    monkeypatch.setattr(
+        index_aside, "MIN_DATABASE_BYTES", 0 if snapshot_format == "bolt" else 1 << 40
+    )
+    async with run_inprocess_cluster(tmp_path, **SHORT_LOG_SETTINGS) as cluster:
+        leader = await cluster.wait_for_leader()
+        lagging = cluster.get_followers(leader)[0]
+        await cluster.wait_for_same_state()
+        cluster.network.isolate(lagging.id)
+        await put_keys(leader, 500)
+        await leader.server.state.store.index_manager.flush()
+        await write_until_log_compacted(leader, lagging.server.consensus.applier.index)
+        await put_keys(leader, 100, "later")
+        cluster.network.heal()
+        await cluster.wait_for_same_state()
+        index = lagging.server.state.store.index
+        assert index.disk is not None
+        assert index.unflushed_changes < 500  # only what came later
+        assert await lagging.get("key99") == "later99"
+        assert await lagging.get("key499") == "v499"
 
 
-def watch_all(node: Node, seen: list[bytes]) -> None:
-    class Sink:
+def watch_all_keys(node: InProcessNode, messages: list[bytes]) -> None:
+    class RecordingSink:
         def send(self, message: bytes) -> None:
-            seen.append(message)
+            messages.append(message)
 
         def writable(self, size: int) -> bool:
             return True
@@ -150,129 +153,137 @@ def watch_all(node: Node, seen: list[bytes]) -> None:
         def retain(self, size: int) -> None:
             pass
 
-        def break_off(self) -> None:
+        def abort(self) -> None:
             raise AssertionError("the watch failed")
 
-    stream = node.server.state.hub.stream(Sink())
+    stream = node.server.state.hub.open_stream(RecordingSink())
     create = pb.WatchCreateRequest(key=b"\0", range_end=b"\0")
     stream.handle(pb.WatchRequest(create_request=create))
 
 
-@story
-async def test_watches_go_on_over_a_database_that_was_received(tmp_path: Path) -> None:
-    async with cluster_of(tmp_path, **SHORT) as cluster:
-        leader = await cluster.leader()
-        away = cluster.followers(leader)[0]
-        await cluster.agree()
-        seen: list[bytes] = []
-        watch_all(away, seen)
-        behind = away.server.consensus.applier.index
-        cluster.wire.isolate(away.id)
-        await fill(leader, 300)
-        await cut_log(leader, behind)
-        cluster.wire.heal()
-        await cluster.agree()
-        assert cluster.wire.snapshots
-        await away.put("last")
+@async_test
+async def test_watches_continue_across_snapshot_install(tmp_path: Path) -> None:
+    async with run_inprocess_cluster(tmp_path, **SHORT_LOG_SETTINGS) as cluster:
+        leader = await cluster.wait_for_leader()
+        lagging = cluster.get_followers(leader)[0]
+        await cluster.wait_for_same_state()
+        messages: list[bytes] = []
+        watch_all_keys(lagging, messages)
+        applied_index = lagging.server.consensus.applier.index
+        cluster.network.isolate(lagging.id)
+        await put_keys(leader, 300)
+        await write_until_log_compacted(leader, applied_index)
+        cluster.network.heal()
+        await cluster.wait_for_same_state()
+        assert cluster.network.snapshots
+        await lagging.put("last")
 
-        def revisions() -> list[int]:
-            responses = [pb.WatchResponse.FromString(message) for message in seen]
-            return [event.kv.mod_revision for each in responses for event in each.events]
+        def get_event_revisions() -> list[int]:
+            responses = [pb.WatchResponse.FromString(message) for message in messages]
+            return [event.kv.mod_revision for response in responses for event in response.events]
 
-        await cluster.until("all events", lambda: revisions()[-1:] == [away.server.state.store.rev])
-        assert revisions() == list(range(2, away.server.state.store.rev + 1))
+        await cluster.wait_until(
+            "all events", lambda: get_event_revisions()[-1:] == [lagging.server.state.store.rev]
+        )
+        assert get_event_revisions() == list(range(2, lagging.server.state.store.rev + 1))
 
 
-@story
-async def test_what_was_received_and_not_installed_is_installed_by_the_next_start(
+@async_test
+async def test_restart_installs_pending_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with left_behind(tmp_path) as (cluster, leader, away):
-        behind = away.server.consensus.applier.index
+    async with start_cluster_with_lagging_member(tmp_path) as (cluster, leader, lagging):
+        applied_index = lagging.server.consensus.applier.index
         with monkeypatch.context() as patch:
             patch.setattr(SnapshotInstaller, "install", lambda self, snapshot: None)
-            cluster.wire.heal()
+            cluster.network.heal()
             # It takes part in the log, though its state stands still.
-            await cluster.until("received", lambda: bool(cluster.wire.snapshots))
+            await cluster.wait_until("received", lambda: bool(cluster.network.snapshots))
             await leader.put("while it stands still", "v")
             committed = leader.server.consensus.raft.committed
-            await cluster.until("logged", lambda: away.server.consensus.raft.committed >= committed)
-            assert away.server.consensus.applier.index == behind
-            await away.kill()
-        await away.start()
-        await cluster.agree()
-        assert away.peek("while it stands still") == "v"
-        assert len(cluster.wire.snapshots) == 1
+            await cluster.wait_until(
+                "logged", lambda: lagging.server.consensus.raft.committed >= committed
+            )
+            assert lagging.server.consensus.applier.index == applied_index
+            await lagging.kill()
+        await lagging.start()
+        await cluster.wait_for_same_state()
+        assert lagging.get_local("while it stands still") == "v"
+        assert len(cluster.network.snapshots) == 1
 
 
-@story
-async def test_a_second_database_overtakes_the_first(
+@async_test
+async def test_second_snapshot_supersedes_pending_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A member may be so slow to install one that it needs the next."""
-    async with cluster_of(tmp_path, **SHORT) as cluster:
-        leader = await cluster.leader()
-        away = cluster.followers(leader)[0]
-        monkeypatch.setattr(sending, "MAX_HELD_BYTES", 0)
-        behind = away.server.consensus.applier.index
-        installer = away.server.peers.installer
-        held: list[Any] = []
+    async with run_inprocess_cluster(tmp_path, **SHORT_LOG_SETTINGS) as cluster:
+        leader = await cluster.wait_for_leader()
+        lagging = cluster.get_followers(leader)[0]
+        monkeypatch.setattr(sending, "MAX_RETAINED_LOG_BYTES", 0)
+        applied_index = lagging.server.consensus.applier.index
+        installer = lagging.server.peers.installer
+        pending: list[Any] = []
         install = installer.install
-        monkeypatch.setattr(installer, "install", held.append)
+        monkeypatch.setattr(installer, "install", pending.append)
         for round_ in range(2):
-            cluster.wire.isolate(away.id)
-            await fill(leader, 300, f"{round_}-")
-            await cut_log(leader, max(behind, away.server.consensus.raft.committed))
-            cluster.wire.heal()
-            await cluster.until("received", lambda n=round_: len(held) > n)  # type: ignore[misc]
+            cluster.network.isolate(lagging.id)
+            await put_keys(leader, 300, f"{round_}-")
+            await write_until_log_compacted(
+                leader, max(applied_index, lagging.server.consensus.raft.committed)
+            )
+            cluster.network.heal()
+            await cluster.wait_until("received", lambda n=round_: len(pending) > n)  # type: ignore[misc]
             await leader.put("more")
             committed = leader.server.consensus.raft.committed
-            await cluster.until(
+            await cluster.wait_until(
                 "logged",
-                lambda index=committed: away.server.consensus.raft.committed >= index,  # type: ignore[misc]
+                lambda index=committed: lagging.server.consensus.raft.committed >= index,  # type: ignore[misc]
             )
-        for snapshot in held:
+        for snapshot in pending:
             install(snapshot)
-        await cluster.agree()
-        assert away.peek("key7") == "1-7"
+        await cluster.wait_for_same_state()
+        assert lagging.get_local("key7") == "1-7"
 
 
-@story
-async def test_what_a_former_leader_had_logged_for_nothing_stays_away(tmp_path: Path) -> None:
+@async_test
+async def test_uncommitted_entries_of_old_leader_do_not_reappear(tmp_path: Path) -> None:
     """Its log on disk ends in entries that nobody else ever had, beyond the snapshot that replaced
     them."""
-    async with cluster_of(tmp_path, **SHORT) as cluster:
-        old = await cluster.leader()
-        rest = cluster.followers(old)
-        await cluster.agree()
-        cluster.wire.isolate(old.id)
-        in_vain = [asyncio.create_task(old.put(f"vain{i}")) for i in range(600)]
-        storage = old.server.upkeep.snapshots.storage
-        await cluster.until("logged in vain", lambda: storage.last_index() > 600)
-        new = await cluster.leader(*rest)
-        await fill(new, 300)
-        await cut_log(new, old.server.consensus.applier.index)
-        cluster.wire.heal()
-        await cluster.until("received", lambda: bool(cluster.wire.snapshots))
-        await cluster.until("installed", lambda: old.server.consensus.applier.index >= 300)
-        for node in cluster.running:
-            cluster.wire.isolate(node.id)  # so that no entry of the new log comes on top
-        await old.kill()
-        for task in in_vain:
+    async with run_inprocess_cluster(tmp_path, **SHORT_LOG_SETTINGS) as cluster:
+        old_leader = await cluster.wait_for_leader()
+        followers = cluster.get_followers(old_leader)
+        await cluster.wait_for_same_state()
+        cluster.network.isolate(old_leader.id)
+        uncommitted_puts = [asyncio.create_task(old_leader.put(f"vain{i}")) for i in range(600)]
+        storage = old_leader.server.maintenance.snapshots.storage
+        await cluster.wait_until("logged in vain", lambda: storage.last_index() > 600)
+        new_leader = await cluster.wait_for_leader(*followers)
+        await put_keys(new_leader, 300)
+        await write_until_log_compacted(new_leader, old_leader.server.consensus.applier.index)
+        cluster.network.heal()
+        await cluster.wait_until("received", lambda: bool(cluster.network.snapshots))
+        await cluster.wait_until(
+            "installed", lambda: old_leader.server.consensus.applier.index >= 300
+        )
+        for node in cluster.running_nodes:
+            cluster.network.isolate(node.id)  # so that no entry of the new log comes on top
+        await old_leader.kill()
+        for task in uncommitted_puts:
             task.cancel()
-        await old.start()
-        log = old.server.consensus.raft._node.raft.log
+        await old_leader.start()
+        log = old_leader.server.consensus.raft._node.raft.log
         assert log.last_index() < 600
         terms = [
             entry.term for entry in log.slice(log.first_index(), log.last_index() + 1, 1 << 30)
         ]
         assert terms == sorted(terms)
-        cluster.wire.heal()
-        await cluster.agree()
-        assert old.peek("vain7") is None
+        cluster.network.heal()
+        await cluster.wait_for_same_state()
+        assert old_leader.get_local("vain7") is None
 
 
-def stray(leader: Node, member: Node, index: int = 0) -> Message:
+def make_snapshot_message(leader: InProcessNode, member: InProcessNode, index: int = 0) -> Message:
     """A snapshot that raft did not ask for."""
     meta = SnapshotMetadata(leader.server.consensus.applier.conf_state, Index(index), Term(1))
     return Message(
@@ -284,98 +295,105 @@ def stray(leader: Node, member: Node, index: int = 0) -> Message:
     )
 
 
-@story
-async def test_a_member_that_is_behind_has_no_copy_of_a_new_record(tmp_path: Path) -> None:
+@async_test
+async def test_lagging_member_reports_behind_for_newer_record(tmp_path: Path) -> None:
     """It sends none in place of it, and does not say that the revision is unknown, either."""
-    async with left_behind(tmp_path) as (_, leader, away):
+    async with start_cluster_with_lagging_member(tmp_path) as (_, leader, lagging):
         state = leader.server.state
-        newest = state.backend.last_revision()
+        newest = state.backend.get_last_revision()
         assert newest is not None
-        wanted = HttpRequest("POST", "", "", [], json.dumps([newest.hex()]).encode(), "1.1")
-        has, lacks = (one.server.state.records.handle(wanted).body for one in (leader, away))
-        assert list(json.loads(has)["records"]) == [newest.hex()]
-        assert json.loads(lacks) == {"records": {}, "absent": [], "behind": True}
+        request = HttpRequest("POST", "", "", [], json.dumps([newest.hex()]).encode(), "1.1")
+        leader_body, lagging_body = (
+            node.server.state.record_repairer.handle_request(request).body
+            for node in (leader, lagging)
+        )
+        assert list(json.loads(leader_body)["records"]) == [newest.hex()]
+        assert json.loads(lagging_body) == {"records": {}, "absent": [], "behind": True}
 
 
-def received(node: Node) -> list[Path]:
+def list_received_snapshots(node: InProcessNode) -> list[Path]:
     return list(node.server.peers.host.snapshot_directory().glob("*.snap.db"))
 
 
 @pytest.mark.interpreted_only
-@story
-async def test_two_leaders_send_a_snapshot_of_one_index(
+@async_test
+async def test_rejected_snapshot_does_not_break_snapshot_with_same_index(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The old one's is refused, and its database is that of the new one's too."""
-    async with left_behind(tmp_path) as (cluster, leader, away):
-        host = away.server.peers.host
+    async with start_cluster_with_lagging_member(tmp_path) as (cluster, leader, lagging):
+        host = lagging.server.peers.host
         receive = host.receive_snapshot
-        kept: list[Path] = []
+        retained: list[Path] = []
 
-        async def receive_both(message: Message, database: Path) -> None:
+        async def receive_stale_then_current(message: Message, database: Path) -> None:
             copy = database.with_name("tmp-copy")
             shutil.copyfile(database, copy)
             assert message.snapshot is not None
-            old = stray(leader, away, message.snapshot.metadata.index)
-            old.term = Term(message.term - 1)
-            await receive(old, copy)
+            stale_message = make_snapshot_message(leader, lagging, message.snapshot.metadata.index)
+            stale_message.term = Term(message.term - 1)
+            await receive(stale_message, copy)
             await asyncio.sleep(0)  # the turn in which raft refuses it
-            kept.extend(received(away))
+            retained.extend(list_received_snapshots(lagging))
             await receive(message, database)
 
-        monkeypatch.setattr(host, "receive_snapshot", receive_both)
-        cluster.wire.heal()
-        await cluster.agree()
-        assert len(kept) == 1
-        await cluster.until("removed", lambda: not received(away))
-        await away.put("after", "1")
-        await cluster.agree()
+        monkeypatch.setattr(host, "receive_snapshot", receive_stale_then_current)
+        cluster.network.heal()
+        await cluster.wait_for_same_state()
+        assert len(retained) == 1
+        await cluster.wait_until("removed", lambda: not list_received_snapshots(lagging))
+        await lagging.put("after", "1")
+        await cluster.wait_for_same_state()
 
 
-@story
-async def test_what_is_no_database_is_refused(tmp_path: Path) -> None:
+@async_test
+async def test_invalid_snapshot_database_is_rejected(tmp_path: Path) -> None:
     """Before it is on record: a member could not start again with it."""
-    async with cluster_of(tmp_path, **SHORT) as cluster:
-        leader = await cluster.leader()
-        member = cluster.followers(leader)[0]
+    async with run_inprocess_cluster(tmp_path, **SHORT_LOG_SETTINGS) as cluster:
+        leader = await cluster.wait_for_leader()
+        member = cluster.get_followers(leader)[0]
         host = member.server.peers.host
         garbage = host.snapshot_directory() / "tmp-garbage"
         garbage.write_bytes(b"x" * 100_000)
         with pytest.raises(SnapError, match="is not a database"):
-            await host.receive_snapshot(stray(leader, member, 5000), garbage)
-        async with leader.server.peers.host.open_snapshot(stray(leader, member)) as real:
-            garbage.write_bytes(b"".join([chunk async for chunk in real.chunks]))
+            await host.receive_snapshot(make_snapshot_message(leader, member, 5000), garbage)
+        async with leader.server.peers.host.open_snapshot(
+            make_snapshot_message(leader, member)
+        ) as snapshot:
+            garbage.write_bytes(b"".join([chunk async for chunk in snapshot.chunks]))
         with pytest.raises(SnapError, match="before entry 5000"):
-            await host.receive_snapshot(stray(leader, member, 5000), garbage)
-        assert not received(member)
+            await host.receive_snapshot(make_snapshot_message(leader, member, 5000), garbage)
+        assert not list_received_snapshots(member)
         await leader.put("k", "v")
-        await cluster.agree()
+        await cluster.wait_for_same_state()
 
 
-@story
-async def test_a_database_that_comes_twice_is_there_when_it_is_needed(
+@async_test
+async def test_duplicate_snapshot_does_not_remove_pending_database(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with left_behind(tmp_path) as (cluster, leader, away):
-        installer = away.server.peers.installer
-        held: list[Any] = []
-        monkeypatch.setattr(installer, "install", held.append)
-        cluster.wire.heal()
-        await cluster.until("logged", lambda: bool(held))
-        (path,) = received(away)
+    async with start_cluster_with_lagging_member(tmp_path) as (cluster, leader, lagging):
+        installer = lagging.server.peers.installer
+        pending: list[Any] = []
+        monkeypatch.setattr(installer, "install", pending.append)
+        cluster.network.heal()
+        await cluster.wait_until("logged", lambda: bool(pending))
+        (path,) = list_received_snapshots(lagging)
         copy = path.with_name("tmp-copy")
         shutil.copyfile(path, copy)
-        index = held[0].metadata.index
-        await away.server.peers.host.receive_snapshot(stray(leader, away, index), copy)
-        assert received(away) == [path]
+        index = pending[0].metadata.index
+        await lagging.server.peers.host.receive_snapshot(
+            make_snapshot_message(leader, lagging, index), copy
+        )
+        assert list_received_snapshots(lagging) == [path]
         assert not copy.exists()
         monkeypatch.undo()
-        installer.install(held[0])
-        await cluster.agree()
-        await cluster.until("removed", lambda: not received(away))
+        installer.install(pending[0])
+        await cluster.wait_for_same_state()
+        await cluster.wait_until("removed", lambda: not list_received_snapshots(lagging))
 
 
-POINTS = (
+SNAPSHOT_FAILPOINTS = (
     "raftBeforeSaveSnap",
     "raftAfterSaveSnap",
     "raftBeforeSave",
@@ -389,57 +407,63 @@ POINTS = (
 
 @pytest.mark.slow
 @pytest.mark.interpreted_only
-@pytest.mark.parametrize("point", POINTS)
-@story
-async def test_a_member_dies_while_it_gets_the_database(
+@pytest.mark.parametrize("point", SNAPSHOT_FAILPOINTS)
+@async_test
+async def test_member_recovers_from_crash_during_snapshot_install(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> None:
     """Wherever that is, the next start finds one state or the other, and all goes on."""
     hits: list[str] = []
 
-    def hit(name: str) -> None:
+    def crash_at_failpoint(name: str) -> None:
         if name == point:
             hits.append(name)
-            raise Death(name)
+            raise SimulatedCrashError(name)
 
     # The others make no snapshots: they would pass the same points.
-    async with left_behind(tmp_path, snapshot_count=1_000_000) as (cluster, leader, away):
+    async with start_cluster_with_lagging_member(tmp_path, snapshot_count=1_000_000) as (
+        cluster,
+        leader,
+        lagging,
+    ):
         with monkeypatch.context() as patch:
-            watched = watched_points(away, hit)
+            fake_failpoint = make_member_failpoints(lagging, crash_at_failpoint)
             for module in (raftnode, logwriter, install):
-                patch.setattr(module, "failpoint", watched)
-            cluster.wire.heal()
-            assert isinstance(await away.server.failure, Death)
-            await away.stop()
+                patch.setattr(module, "failpoint", fake_failpoint)
+            cluster.network.heal()
+            assert isinstance(await lagging.server.failure, SimulatedCrashError)
+            await lagging.stop()
         assert hits
         await leader.put("meanwhile", "v")
-        await away.start()
-        await cluster.agree()
-        assert away.peek("meanwhile") == "v"
-        assert away.peek("key7") == "v7"
-        assert not list(away.server.peers.host.snapshot_directory().glob("tmp*"))
+        await lagging.start()
+        await cluster.wait_for_same_state()
+        assert lagging.get_local("meanwhile") == "v"
+        assert lagging.get_local("key7") == "v7"
+        assert not list(lagging.server.peers.host.snapshot_directory().glob("tmp*"))
 
 
-class Death(Exception):
+class SimulatedCrashError(Exception):
     """What a failpoint does, within the process."""
 
 
-def watched_points(node: Node, hit: Callable[[str], None]) -> Any:
+def make_member_failpoints(node: InProcessNode, on_hit: Callable[[str], None]) -> Any:
     """The module of failpoints as one member sees it; of the others none dies."""
     consensus = node.server.consensus
-    its_own = (consensus.raft, consensus.writer, node.server.peers.installer)
+    components = (consensus.raft, consensus.writer, node.server.peers.installer)
 
-    def of_this_member(name: str) -> failpoint.Effect:
+    def hit_if_target_member(name: str) -> failpoint.FailpointEffect:
         frame = sys._getframe(1)
         while frame is not None:
             owner = frame.f_locals.get("self")
-            if any(owner is part for part in its_own):
-                hit(name)
+            if any(owner is component for component in components):
+                on_hit(name)
                 break
             frame = frame.f_back  # type: ignore[assignment]
-        return failpoint.NOTHING
+        return failpoint.NO_EFFECT
 
-    async def passed(name: str) -> None:
-        of_this_member(name)
+    async def hit_async(name: str) -> None:
+        hit_if_target_member(name)
 
-    return SimpleNamespace(active=True, hit=of_this_member, evaluate=of_this_member, passed=passed)
+    return SimpleNamespace(
+        active=True, hit=hit_if_target_member, evaluate=hit_if_target_member, passed=hit_async
+    )

@@ -8,56 +8,78 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.net.urls import strings
-from kvorum.member.ipc.lastwords import MAX_WORDS, PATH, LastWords, decode_words
-from kvorum.member.peer.handshake import CLUSTER_ID
+from kvorum.common.net.urls import urls_to_strings
+from kvorum.member.ipc.lastwords import (
+    EXIT_REPORT_PATH,
+    MAX_REPORT_BYTES,
+    ExitReport,
+    decode_exit_report,
+)
+from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
 from kvorum.member.peer.http_client import HttpClient
-from tests.harness.embedded import story
-from tests.harness.trio import trio
+from tests.harness.embedded import async_test
+from tests.harness.trio import run_three_member_cluster
 
 
 @pytest.mark.slow
-@story
-async def test_a_failed_leader_is_replaced_in_the_next_term_without_a_timeout(
+@async_test
+async def test_failed_leader_is_replaced_without_election_timeout(
     tmp_path: Path,
 ) -> None:
-    async with trio(tmp_path, election_timeout=2500) as three:
-        await three.clients["a"].put(b"k")
-        await three.agree()
-        leader = three.members[three.leader()]
-        others = [one.server.consensus.raft for one in three.members.values() if one is not leader]
-        leader.server.reactions.failed(OSError(errno.ENOSPC, "No space left on device"))
-        await leader.abdicate()
-        while not any(raft.is_leader for raft in others):  # noqa: ASYNC110 - Raft has no event
+    async with run_three_member_cluster(tmp_path, election_timeout=2500) as cluster:
+        await cluster.clients["a"].put(b"k")
+        await cluster.wait_for_same_applied_index()
+        leader = cluster.members[cluster.leader_name()]
+        followers = [
+            member.server.consensus.raft
+            for member in cluster.members.values()
+            if member is not leader
+        ]
+        leader.server.events.on_fatal_error(OSError(errno.ENOSPC, "No space left on device"))
+        await leader.step_down()
+        while not any(raft.is_leader for raft in followers):  # noqa: ASYNC110 - Raft has no event
             await asyncio.sleep(0.01)
-        assert any(raft.is_leader and raft.was_asked_to_lead for raft in others)
+        assert any(raft.is_leader and raft.is_transfer_campaign for raft in followers)
 
 
-@story
-async def test_last_words_are_checked_and_last_until_the_member_is_back(tmp_path: Path) -> None:
-    async with trio(tmp_path) as three:
-        server, gone = three.members["a"].server, three.members["b"].server.id
-        (url,) = strings(server.config.listen_peer_urls)
-        http, words = HttpClient(), LastWords(gone, 1000, "DISK_FULL", "no space")
+@async_test
+async def test_exit_report_is_validated_and_withdrawn_when_member_returns(tmp_path: Path) -> None:
+    async with run_three_member_cluster(tmp_path) as cluster:
+        server, stopped_id = cluster.members["a"].server, cluster.members["b"].server.id
+        (url,) = urls_to_strings(server.config.listen_peer_urls)
+        http, report = HttpClient(), ExitReport(stopped_id, 1000, "DISK_FULL", "no space")
 
-        async def post(body: bytes, cluster: int = server.state.cluster.id) -> int:
-            headers = {CLUSTER_ID: f"{cluster:x}"}
-            reply = await http.request("POST", url, PATH, headers=headers, body=body, timeout=10)
-            return reply.status
+        async def post_report(body: bytes, cluster_id: int = server.state.cluster.id) -> int:
+            headers = {CLUSTER_ID_HEADER: f"{cluster_id:x}"}
+            response = await http.request(
+                "POST", url, EXIT_REPORT_PATH, headers=headers, body=body, timeout=10
+            )
+            return response.status
 
-        def kept() -> list[LastWords]:
-            return [decode_words(one) for one in server.peers.departures.encoded()]
+        def get_stored_reports() -> list[ExitReport]:
+            return [
+                decode_exit_report(encoded)
+                for encoded in server.peers.exit_reports.encode_reports()
+            ]
 
-        await three.stop("b")
-        assert await post(words.encode(), cluster=1) == 412
-        wrong = (words._replace(member=7), words._replace(time=-1), words._replace(error="\ud800"))
-        for body in (b"[]", words.encode() + b" " * MAX_WORDS, *(one.encode() for one in wrong)):
-            assert await post(body) == 400
-        assert kept() == []
-        assert await post(words.encode()) == 204
-        assert kept() == [words]
-        await three.start("b")
-        await three.agree()
-        while not kept()[0].withdrawn:  # noqa: ASYNC110 - connections have no event
+        await cluster.stop("b")
+        assert await post_report(report.encode(), cluster_id=1) == 412
+        invalid_reports = (
+            report._replace(member=7),
+            report._replace(time=-1),
+            report._replace(error="\ud800"),
+        )
+        for body in (
+            b"[]",
+            report.encode() + b" " * MAX_REPORT_BYTES,
+            *(invalid.encode() for invalid in invalid_reports),
+        ):
+            assert await post_report(body) == 400
+        assert get_stored_reports() == []
+        assert await post_report(report.encode()) == 204
+        assert get_stored_reports() == [report]
+        await cluster.start("b")
+        await cluster.wait_for_same_applied_index()
+        while not get_stored_reports()[0].withdrawn:  # noqa: ASYNC110 - connections have no event
             await asyncio.sleep(0.01)
         await http.close()

@@ -9,104 +9,116 @@ import pytest
 
 from kvorum.member.raft.types import MsgType
 from kvorum.member.server.consensus.raftnode import RaftNode
-from tests.harness.embedded import story
-from tests.harness.inprocess_cluster import cluster_of
+from tests.harness.embedded import async_test
+from tests.harness.inprocess_cluster import run_inprocess_cluster
 
 
 @pytest.mark.interpreted_only
-@story
-async def test_members_that_start_do_not_wait_out_an_election_timeout(
+@async_test
+async def test_starting_members_advance_election_ticks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Of ten ticks eight are skipped once the others are heard of."""
     skipped: list[int] = []
 
-    def advance(raft: RaftNode, ticks: int) -> None:
+    def record_skipped_ticks(raft: RaftNode, ticks: int) -> None:
         if ticks > 1:
             skipped.append(ticks)
         advance_ticks(raft, ticks)
 
     advance_ticks = RaftNode.advance_ticks
-    monkeypatch.setattr(RaftNode, "advance_ticks", advance)
-    async with cluster_of(tmp_path, heartbeat_interval=100, election_timeout=1000) as cluster:
-        await cluster.leader()
+    monkeypatch.setattr(RaftNode, "advance_ticks", record_skipped_ticks)
+    async with run_inprocess_cluster(
+        tmp_path, heartbeat_interval=100, election_timeout=1000
+    ) as cluster:
+        await cluster.wait_for_leader()
     assert skipped
     assert set(skipped) == {8}
-    async with cluster_of(
+    async with run_inprocess_cluster(
         tmp_path / "slow",
         heartbeat_interval=100,
         election_timeout=1000,
         initial_election_tick_advance=False,
     ) as cluster:
         skipped.clear()
-        await cluster.leader()
+        await cluster.wait_for_leader()
         assert not skipped
 
 
-@story
-async def test_a_leader_that_is_cut_off_is_replaced_and_follows(tmp_path: Path) -> None:
-    async with cluster_of(tmp_path) as cluster:
-        old = await cluster.leader()
-        rest = cluster.followers(old)
-        await old.put("k", "before")
-        cluster.wire.isolate(old.id)
-        new = await cluster.leader(*rest)
-        await cluster.until("stepped down", lambda: not old.server.consensus.raft.is_leader)
-        assert not old.server.state.lessor.primary
-        await cluster.until("new leases", lambda: new.server.state.lessor.primary)
-        await new.put("k", "after")
-        assert old.peek("k") == "before"
-        cluster.wire.heal()
-        await cluster.agree()
-        assert old.peek("k") == "after"
-        assert old.server.telemetry.server.leader_changes.value >= 2
+@async_test
+async def test_isolated_leader_is_replaced_and_rejoins_as_follower(tmp_path: Path) -> None:
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        old_leader = await cluster.wait_for_leader()
+        followers = cluster.get_followers(old_leader)
+        await old_leader.put("k", "before")
+        cluster.network.isolate(old_leader.id)
+        new_leader = await cluster.wait_for_leader(*followers)
+        await cluster.wait_until(
+            "stepped down", lambda: not old_leader.server.consensus.raft.is_leader
+        )
+        assert not old_leader.server.state.lessor.primary
+        await cluster.wait_until("new leases", lambda: new_leader.server.state.lessor.primary)
+        await new_leader.put("k", "after")
+        assert old_leader.get_local("k") == "before"
+        cluster.network.heal()
+        await cluster.wait_for_same_state()
+        assert old_leader.get_local("k") == "after"
+        assert old_leader.server.telemetry.server.leader_changes.value >= 2
 
 
-@story
-async def test_a_stopping_leader_hands_over_first(tmp_path: Path) -> None:
+@async_test
+async def test_leader_transfers_leadership_before_stopping(tmp_path: Path) -> None:
     """Nobody waits for an election time-out, after which he would ask for votes on trial first."""
-    async with cluster_of(tmp_path, heartbeat_interval=50, election_timeout=2500) as cluster:
-        old = await cluster.leader()
-        rest = cluster.followers(old)
-        on_trial = cluster.wire.sent.get(MsgType.PRE_VOTE)
-        await old.stop()
-        new = await cluster.leader(*rest)
-        await new.put("k", "v")
-        assert cluster.wire.sent.get(MsgType.PRE_VOTE) == on_trial
+    async with run_inprocess_cluster(
+        tmp_path, heartbeat_interval=50, election_timeout=2500
+    ) as cluster:
+        old_leader = await cluster.wait_for_leader()
+        followers = cluster.get_followers(old_leader)
+        pre_votes = cluster.network.sent_counts.get(MsgType.PRE_VOTE)
+        await old_leader.stop()
+        new_leader = await cluster.wait_for_leader(*followers)
+        await new_leader.put("k", "v")
+        assert cluster.network.sent_counts.get(MsgType.PRE_VOTE) == pre_votes
 
 
-@story
-async def test_leadership_is_moved_on_request_and_no_request_is_lost(tmp_path: Path) -> None:
-    async with cluster_of(tmp_path) as cluster:
-        old = await cluster.leader()
-        target = cluster.followers(old)[0]
-        puts = [asyncio.create_task(node.put(node.name, "1")) for node in cluster.running * 10]
-        old.server.consensus.raft.transfer_leader(target.id)
-        puts += [asyncio.create_task(node.put(node.name, "2")) for node in cluster.running * 10]
+@async_test
+async def test_leadership_transfer_loses_no_requests(tmp_path: Path) -> None:
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        old_leader = await cluster.wait_for_leader()
+        target = cluster.get_followers(old_leader)[0]
+        puts = [
+            asyncio.create_task(node.put(node.name, "1")) for node in cluster.running_nodes * 10
+        ]
+        old_leader.server.consensus.raft.transfer_leader(target.id)
+        puts += [
+            asyncio.create_task(node.put(node.name, "2")) for node in cluster.running_nodes * 10
+        ]
         await asyncio.gather(*puts)
-        await cluster.until("moved", lambda: target.server.consensus.raft.is_leader)
-        await cluster.agree()
+        await cluster.wait_until("moved", lambda: target.server.consensus.raft.is_leader)
+        await cluster.wait_for_same_state()
         assert target.server.state.store.rev == 61
 
 
-@story
-async def test_each_batch_is_one_message_to_each_peer(tmp_path: Path) -> None:
-    async with cluster_of(tmp_path, heartbeat_interval=100, election_timeout=10_000) as cluster:
+@async_test
+async def test_batch_is_sent_as_single_message_per_peer(tmp_path: Path) -> None:
+    async with run_inprocess_cluster(
+        tmp_path, heartbeat_interval=100, election_timeout=10_000
+    ) as cluster:
         # Nobody leads by itself within the test.
         first = cluster["a"]
         first.server.consensus.raft._node.campaign()
         first.server.consensus.raft.wake()
-        leader = await cluster.leader()
-        await cluster.rest()
+        leader = await cluster.wait_for_leader()
+        await cluster.wait_for_bootstrap()
         # How often the commit index is told besides depends on how long all this takes.
-        wire = cluster.wire
-        before = wire.filled
+        network = cluster.network
+        before = network.nonempty_appends
         await asyncio.gather(*(leader.put(f"k{i}") for i in range(500)))
-        await cluster.agree()
-        assert wire.filled - before == 2
-        forwarded = wire.sent.get(MsgType.PROP, 0)
-        follower = cluster.followers(leader)[0]
+        await cluster.wait_for_same_state()
+        assert network.nonempty_appends - before == 2
+        forwarded = network.sent_counts.get(MsgType.PROP, 0)
+        follower = cluster.get_followers(leader)[0]
         await asyncio.gather(*(follower.put(f"k{i}") for i in range(500)))
-        await cluster.agree()
-        assert wire.filled - before == 4
-        assert wire.sent[MsgType.PROP] - forwarded == 1
+        await cluster.wait_for_same_state()
+        assert network.nonempty_appends - before == 4
+        assert network.sent_counts[MsgType.PROP] - forwarded == 1

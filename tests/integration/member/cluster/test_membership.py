@@ -11,93 +11,99 @@ from kvorum.common import errors
 from kvorum.common.types import MemberID
 from kvorum.member.membership import ClusterMember, changes
 from kvorum.member.server import reactions
-from kvorum.member.server.errors import MemberRemoved
-from tests.harness.embedded import story
-from tests.harness.inprocess_cluster import Refused, cluster_of
+from kvorum.member.server.errors import MemberRemovedError
+from tests.harness.embedded import async_test
+from tests.harness.inprocess_cluster import RequestFailedError, run_inprocess_cluster
 
 
 @pytest.fixture(autouse=True)
-def leave_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reactions, "LEAVE_SECONDS", 0.05)
+def short_removal_delay(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reactions, "REMOVAL_GRACE_SECONDS", 0.05)
 
 
-@story
-async def test_a_removed_member_ends_and_the_others_go_on(tmp_path: Path) -> None:
-    async with cluster_of(tmp_path) as cluster:
-        leader = await cluster.leader()
-        gone, other = cluster.followers(leader)
-        await other.change(changes.removing(gone.id))
-        assert isinstance(await gone.server.failure, MemberRemoved)
-        with pytest.raises(Refused, match=errors.Stopped.message):
-            await gone.put("k")
-        await gone.stop()
+@async_test
+async def test_removed_member_stops_and_cluster_continues(tmp_path: Path) -> None:
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        leader = await cluster.wait_for_leader()
+        removed, other = cluster.get_followers(leader)
+        await other.propose_conf_change(changes.make_remove_change(removed.id))
+        assert isinstance(await removed.server.failure, MemberRemovedError)
+        with pytest.raises(RequestFailedError, match=errors.Stopped.message):
+            await removed.put("k")
+        await removed.stop()
         await leader.put("k", "v")
-        await cluster.agree()
+        await cluster.wait_for_same_state()
         assert leader.server.consensus.applier.conf_state.voters == tuple(
             sorted((leader.id, other.id))
         )
         assert list(leader.server.consensus.raft.transport.peers) == [other.id]  # type: ignore[attr-defined]
 
 
-@story
-async def test_who_was_removed_while_away_is_told(tmp_path: Path) -> None:
-    async with cluster_of(tmp_path) as cluster:
-        leader = await cluster.leader()
-        gone, other = cluster.followers(leader)
-        cluster.wire.isolate(gone.id)
-        await leader.change(changes.removing(gone.id))
-        await cluster.agree(leader, other)
-        cluster.wire.heal()
-        assert isinstance(await gone.server.failure, MemberRemoved)
+@async_test
+async def test_member_removed_while_isolated_stops_after_reconnecting(tmp_path: Path) -> None:
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        leader = await cluster.wait_for_leader()
+        removed, other = cluster.get_followers(leader)
+        cluster.network.isolate(removed.id)
+        await leader.propose_conf_change(changes.make_remove_change(removed.id))
+        await cluster.wait_for_same_state(leader, other)
+        cluster.network.heal()
+        assert isinstance(await removed.server.failure, MemberRemovedError)
 
 
-@story
-async def test_who_was_removed_ends_at_every_start(tmp_path: Path) -> None:
-    async with cluster_of(tmp_path) as cluster:
-        leader = await cluster.leader()
-        gone, _ = cluster.followers(leader)
-        await leader.change(changes.removing(gone.id))
-        await gone.server.failure
-        await gone.stop()
-        await gone.start()
-        assert isinstance(await gone.server.failure, MemberRemoved)
+@async_test
+async def test_removed_member_stops_after_restart(tmp_path: Path) -> None:
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        leader = await cluster.wait_for_leader()
+        removed, _ = cluster.get_followers(leader)
+        await leader.propose_conf_change(changes.make_remove_change(removed.id))
+        await removed.server.failure
+        await removed.stop()
+        await removed.start()
+        assert isinstance(await removed.server.failure, MemberRemovedError)
 
 
-@story
-async def test_changes_from_several_members_at_once_wait_for_each_other(tmp_path: Path) -> None:
-    async with cluster_of(tmp_path) as cluster:
-        await cluster.leader()
+@async_test
+async def test_concurrent_membership_changes_are_serialized(tmp_path: Path) -> None:
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        await cluster.wait_for_leader()
         await asyncio.gather(
             *(
-                node.change(changes.updating(ClusterMember(node.id, (f"http://127.0.0.1:{i}00",))))
-                for node in cluster.running
+                node.propose_conf_change(
+                    changes.make_update_change(ClusterMember(node.id, (f"http://127.0.0.1:{i}00",)))
+                )
+                for node in cluster.running_nodes
                 for i in (1, 2, 3)
             ),
             return_exceptions=True,
         )
-        await cluster.agree()
-        members = {tuple(node.server.state.cluster.sorted()) for node in cluster.running}
+        await cluster.wait_for_same_state()
+        members = {
+            tuple(node.server.state.cluster.sorted_members()) for node in cluster.running_nodes
+        }
         assert len(members) == 1
-        for node in cluster.running:
+        for node in cluster.running_nodes:
             urls = node.server.state.cluster.members[node.id].peer_urls
-            others = cluster.followers(node)
+            others = cluster.get_followers(node)
             for other in others:
                 assert other.server.consensus.raft.transport.peers[node.id] == urls  # type: ignore[attr-defined]
 
 
-@story
-async def test_learners_get_everything_and_count_for_nothing(tmp_path: Path) -> None:
+@async_test
+async def test_learners_are_limited_and_do_not_count_toward_quorum(tmp_path: Path) -> None:
     """Here by making one of a voter's data; joining is another story."""
-    async with cluster_of(tmp_path, names="a") as cluster:
-        alone = await cluster.leader()
-        await alone.change(
-            changes.adding(ClusterMember(MemberID(99), ("http://127.0.0.1:98",), is_learner=True))
+    async with run_inprocess_cluster(tmp_path, names="a") as cluster:
+        leader = await cluster.wait_for_leader()
+        await leader.propose_conf_change(
+            changes.make_add_change(
+                ClusterMember(MemberID(99), ("http://127.0.0.1:98",), is_learner=True)
+            )
         )
-        assert alone.server.consensus.applier.conf_state.learners == (99,)
-        await alone.put("k", "v")  # the learner is not there, and nobody waits for it
-        with pytest.raises(Refused, match=errors.TooManyLearners.message):
-            await alone.change(
-                changes.adding(
+        assert leader.server.consensus.applier.conf_state.learners == (99,)
+        await leader.put("k", "v")  # the learner is not there, and nobody waits for it
+        with pytest.raises(RequestFailedError, match=errors.TooManyLearners.message):
+            await leader.propose_conf_change(
+                changes.make_add_change(
                     ClusterMember(MemberID(98), ("http://127.0.0.1:99",), is_learner=True)
                 )
             )

@@ -11,124 +11,131 @@ from kvorum.common import errors
 from kvorum.common.config import server as config_module
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.server.consensus import proposer as proposer_module
-from tests.harness.embedded import story
-from tests.harness.inprocess_cluster import Refused, cluster_of
+from tests.harness.embedded import async_test
+from tests.harness.inprocess_cluster import RequestFailedError, run_inprocess_cluster
 
 
-@story
-async def test_every_member_takes_writes_and_answers_them(tmp_path: Path) -> None:
-    async with cluster_of(tmp_path) as cluster:
-        await cluster.leader()
-        for node in cluster.running:
-            reply = await node.propose("put", pb.PutRequest(key=node.name.encode()))
-            header = pb.PutResponse.FromString(reply).header
+@async_test
+async def test_every_member_accepts_writes(tmp_path: Path) -> None:
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        await cluster.wait_for_leader()
+        for node in cluster.running_nodes:
+            response = await node.propose("put", pb.PutRequest(key=node.name.encode()))
+            header = pb.PutResponse.FromString(response).header
             assert (header.member_id, header.cluster_id) == (node.id, node.server.state.cluster.id)
         request = pb.PutRequest(key=b"k", lease=77)
-        with pytest.raises(Refused, match=errors.LeaseNotFound.message):
-            await cluster.running[1].propose("put", request)
-        await cluster.agree()
-        assert {node.server.state.store.rev for node in cluster.running} == {4}
-        assert not any(node.server.consensus.proposer.waiting for node in cluster.running)
-        assert not any(node.server.consensus.proposer.forwarded for node in cluster.running)
+        with pytest.raises(RequestFailedError, match=errors.LeaseNotFound.message):
+            await cluster.running_nodes[1].propose("put", request)
+        await cluster.wait_for_same_state()
+        assert {node.server.state.store.rev for node in cluster.running_nodes} == {4}
+        assert not any(node.server.consensus.proposer.pending for node in cluster.running_nodes)
+        assert not any(node.server.consensus.proposer.forwarded for node in cluster.running_nodes)
 
 
-@story
+@async_test
 @pytest.mark.interpreted_only
-async def test_what_a_follower_forwarded_it_does_not_decode(
+async def test_follower_does_not_decode_its_own_forwarded_request(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    decode = proposer_module.decode_plain
+    decode = proposer_module.decode_request_fast
     decoded: list[bytes] = []
 
-    def watched(data: bytes) -> object:
+    def decode_and_record(data: bytes) -> object:
         decoded.append(data)
         return decode(data)
 
-    async with cluster_of(tmp_path) as cluster:
-        leader = await cluster.leader()
-        follower = cluster.followers(leader)[0]
-        await cluster.until(
-            "published", lambda: all(n.server.ready.is_set() for n in cluster.running)
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        leader = await cluster.wait_for_leader()
+        follower = cluster.get_followers(leader)[0]
+        await cluster.wait_until(
+            "published", lambda: all(n.server.ready.is_set() for n in cluster.running_nodes)
         )
-        await cluster.agree()
-        monkeypatch.setattr(proposer_module, "decode_plain", watched)
+        await cluster.wait_for_same_state()
+        monkeypatch.setattr(proposer_module, "decode_request_fast", decode_and_record)
         await follower.put("k", "v")
-        await cluster.agree()
+        await cluster.wait_for_same_state()
         assert len(decoded) == 2  # by the two others
 
 
-@story
-async def test_a_cut_off_leader_serves_no_stale_read(tmp_path: Path) -> None:
-    async with cluster_of(tmp_path) as cluster:
-        old = await cluster.leader()
-        await old.put("k", "old")
-        cluster.wire.isolate(old.id)
-        reading = asyncio.create_task(old.get("k"))
-        new = await cluster.leader(*cluster.followers(old))
-        await new.put("k", "new")
-        assert not reading.done()
-        cluster.wire.heal()
-        assert await reading == "new"
+@async_test
+async def test_isolated_leader_serves_no_stale_reads(tmp_path: Path) -> None:
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        old_leader = await cluster.wait_for_leader()
+        await old_leader.put("k", "old")
+        cluster.network.isolate(old_leader.id)
+        read_task = asyncio.create_task(old_leader.get("k"))
+        new_leader = await cluster.wait_for_leader(*cluster.get_followers(old_leader))
+        await new_leader.put("k", "new")
+        assert not read_task.done()
+        cluster.network.heal()
+        assert await read_task == "new"
 
 
-@story
+@async_test
 async def test_requests_wait_for_a_leader(tmp_path: Path) -> None:
-    async with cluster_of(tmp_path) as cluster:
-        old = await cluster.leader()
-        follower, _ = cluster.followers(old)
-        cluster.wire.isolate(old.id)
-        await cluster.until("no leader", lambda: follower.server.consensus.raft.leader != old.id)
-        putting = asyncio.create_task(follower.put("k", "v"))
-        reading = asyncio.create_task(follower.get("nothing"))
-        await putting
-        assert await reading is None
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        old_leader = await cluster.wait_for_leader()
+        follower, _ = cluster.get_followers(old_leader)
+        cluster.network.isolate(old_leader.id)
+        await cluster.wait_until(
+            "no leader", lambda: follower.server.consensus.raft.leader != old_leader.id
+        )
+        put_task = asyncio.create_task(follower.put("k", "v"))
+        read_task = asyncio.create_task(follower.get("nothing"))
+        await put_task
+        assert await read_task is None
 
 
 @pytest.mark.slow
-@story
-async def test_without_a_quorum_requests_run_out_of_time(
+@async_test
+async def test_requests_time_out_without_quorum(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(config_module, "REQUEST_BASE", 0.2)
-    async with cluster_of(tmp_path) as cluster:
-        leader = await cluster.leader()
-        for node in cluster.followers(leader):
-            cluster.wire.isolate(node.id)
-        requests = [node.put("k") for node in cluster.running]
-        requests += [node.get("k") for node in cluster.running]
-        for answer in await asyncio.gather(*requests, return_exceptions=True):
-            assert isinstance(answer, Refused)
-            assert str(answer).startswith(errors.Timeout.message)
-        await cluster.until("no leader", lambda: not leader.server.consensus.raft.leader)
-        for ask, error in ((leader.put, errors.OutOfTime), (leader.get, errors.Timeout)):
-            with pytest.raises(Refused) as refused:
-                await ask("k")
-            assert (refused.value.code, str(refused.value)) == (error.code, error.message)
-        cluster.wire.heal()
-        await cluster.leader()
+    monkeypatch.setattr(config_module, "BASE_REQUEST_TIMEOUT_SECONDS", 0.2)
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        leader = await cluster.wait_for_leader()
+        for node in cluster.get_followers(leader):
+            cluster.network.isolate(node.id)
+        requests = [node.put("k") for node in cluster.running_nodes]
+        requests += [node.get("k") for node in cluster.running_nodes]
+        for result in await asyncio.gather(*requests, return_exceptions=True):
+            assert isinstance(result, RequestFailedError)
+            assert str(result).startswith(errors.Timeout.message)
+        await cluster.wait_until("no leader", lambda: not leader.server.consensus.raft.leader)
+        for send, error in (
+            (leader.put, errors.ContextDeadlineExceeded),
+            (leader.get, errors.Timeout),
+        ):
+            with pytest.raises(RequestFailedError) as exc_info:
+                await send("k")
+            assert (exc_info.value.code, str(exc_info.value)) == (error.code, error.message)
+        cluster.network.heal()
+        await cluster.wait_for_leader()
         await leader.put("k", "v")
-        await cluster.agree()
+        await cluster.wait_for_same_state()
 
 
-@story
-async def test_a_request_that_was_lost_with_a_leader_runs_out_of_time(
+@async_test
+async def test_request_forwarded_to_lost_leader_times_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody can know whether it was carried out, so that it is not tried again."""
-    monkeypatch.setattr(config_module, "REQUEST_BASE", 0.6)
-    async with cluster_of(tmp_path) as cluster:
-        old = await cluster.leader()
-        rest = cluster.followers(old)
-        await cluster.until("ready", lambda: all(n.server.ready.is_set() for n in cluster.running))
-        puts = [asyncio.create_task(node.put("k")) for node in rest]
-        cluster.wire.delay = 10.0
-        await cluster.until(
-            "sent", lambda: all(n.server.consensus.proposer.forwarded for n in rest)
+    monkeypatch.setattr(config_module, "BASE_REQUEST_TIMEOUT_SECONDS", 0.6)
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        old_leader = await cluster.wait_for_leader()
+        followers = cluster.get_followers(old_leader)
+        await cluster.wait_until(
+            "ready", lambda: all(n.server.ready.is_set() for n in cluster.running_nodes)
         )
-        cluster.wire.isolate(old.id)
-        cluster.wire.delay = 0.0
-        for answer in await asyncio.gather(*puts, return_exceptions=True):
-            assert isinstance(answer, Refused)
-            assert str(answer).startswith(errors.Timeout.message)
-        assert not any(n.server.consensus.proposer.forwarded for n in rest)
-        assert (await cluster.leader(*rest)).server.state.store.rev == 1
+        puts = [asyncio.create_task(node.put("k")) for node in followers]
+        cluster.network.delay = 10.0
+        await cluster.wait_until(
+            "sent", lambda: all(n.server.consensus.proposer.forwarded for n in followers)
+        )
+        cluster.network.isolate(old_leader.id)
+        cluster.network.delay = 0.0
+        for result in await asyncio.gather(*puts, return_exceptions=True):
+            assert isinstance(result, RequestFailedError)
+            assert str(result).startswith(errors.Timeout.message)
+        assert not any(n.server.consensus.proposer.forwarded for n in followers)
+        assert (await cluster.wait_for_leader(*followers)).server.state.store.rev == 1

@@ -8,123 +8,131 @@ from pathlib import Path
 import pytest
 
 from kvorum.common import errors
-from kvorum.member.backend.backend import RECORD_COST
+from kvorum.member.backend.backend import RECORD_OVERHEAD_BYTES
 from kvorum.member.server import assembly, reactions
 from kvorum.member.server.consensus import raftnode
-from tests.harness.embedded import story
-from tests.harness.inprocess_cluster import Node, Refused, cluster_of
-from tests.harness.stalling import stalled
+from tests.harness.embedded import async_test
+from tests.harness.inprocess_cluster import InProcessNode, RequestFailedError, run_inprocess_cluster
+from tests.harness.stalling import stall_commits
 
-LIMIT = 100_000
-VALUE = "v" * 5_000
-RECORD = len(VALUE) + RECORD_COST + 100
-SHORT = {"snapshot_catchup_entries": 10, "snapshot_count": 50, "backend_batch_interval": 0.005}
+LIMIT_BYTES = 100_000
+LARGE_VALUE = "v" * 5_000
+RECORD_BYTES = len(LARGE_VALUE) + RECORD_OVERHEAD_BYTES + 100
+SHORT_LOG_SETTINGS = {
+    "snapshot_catchup_entries": 10,
+    "snapshot_count": 50,
+    "backend_batch_interval": 0.005,
+}
 
 
 @pytest.fixture(autouse=True)
-def small(monkeypatch: pytest.MonkeyPatch) -> None:
+def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """A bound that is soon met, and looked at after each entry."""
-    monkeypatch.setattr(reactions, "MAX_UNCOMMITTED", LIMIT)
-    monkeypatch.setattr(assembly, "MAX_APPLIED_BYTES", 1)
+    monkeypatch.setattr(reactions, "MAX_UNCOMMITTED_BYTES", LIMIT_BYTES)
+    monkeypatch.setattr(assembly, "MAX_APPLY_BATCH_BYTES", 1)
 
 
-async def fill(node: Node) -> None:
+async def write_past_limit(node: InProcessNode) -> None:
     """Five times as much as a member may keep; it takes more afterwards."""
-    await asyncio.gather(*(node.put(f"key{i}", VALUE) for i in range(100)))
-    while node.server.consensus.raft.crowded:
+    await asyncio.gather(*(node.put(f"key{i}", LARGE_VALUE) for i in range(100)))
+    while node.server.consensus.raft.apply_paused:
         await node.server.state.backend.commit()
 
 
-def is_full(node: Node) -> bool:
-    held = node.server.state.backend.uncommitted
-    assert held <= LIMIT + RECORD
-    return held > LIMIT
+def is_over_limit(node: InProcessNode) -> bool:
+    uncommitted = node.server.state.backend.uncommitted_bytes
+    assert uncommitted <= LIMIT_BYTES + RECORD_BYTES
+    return uncommitted > LIMIT_BYTES
 
 
-@story
+@async_test
 @pytest.mark.interpreted_only
-async def test_a_follower_applies_no_more_than_it_may_keep(tmp_path: Path) -> None:
-    async with cluster_of(tmp_path) as cluster:
-        leader = await cluster.leader()
-        slow = cluster.followers(leader)[0]
-        await cluster.agree()
-        with stalled(slow.server.state.backend):
-            await fill(leader)
+async def test_follower_stops_applying_at_uncommitted_limit(tmp_path: Path) -> None:
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        leader = await cluster.wait_for_leader()
+        slow = cluster.get_followers(leader)[0]
+        await cluster.wait_for_same_state()
+        with stall_commits(slow.server.state.backend):
+            await write_past_limit(leader)
             committed = leader.server.consensus.raft.committed
-            await cluster.until("logged", lambda: slow.server.consensus.raft.committed >= committed)
-            assert is_full(slow)
+            await cluster.wait_until(
+                "logged", lambda: slow.server.consensus.raft.committed >= committed
+            )
+            assert is_over_limit(slow)
             assert slow.server.consensus.applier.index < committed
             write = asyncio.create_task(slow.put("more"))
             read = asyncio.create_task(slow.get("key99"))
             await leader.put("others go on")
             assert not write.done()
             assert not read.done()
-        assert await read == VALUE
+        assert await read == LARGE_VALUE
         await write
-        await cluster.agree()
+        await cluster.wait_for_same_state()
 
 
-@story
+@async_test
 @pytest.mark.interpreted_only
-async def test_a_follower_that_applies_nothing_takes_no_more_entries_in_the_end(
+async def test_stalled_follower_eventually_stops_accepting_entries(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its log would be in its memory."""
-    monkeypatch.setattr(raftnode, "MAX_UNAPPLIED", LIMIT)
-    async with cluster_of(tmp_path) as cluster:
-        leader = await cluster.leader()
-        slow = cluster.followers(leader)[0]
-        await cluster.agree()
-        with stalled(slow.server.state.backend):
+    monkeypatch.setattr(raftnode, "MAX_UNAPPLIED_BYTES", LIMIT_BYTES)
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        leader = await cluster.wait_for_leader()
+        slow = cluster.get_followers(leader)[0]
+        await cluster.wait_for_same_state()
+        with stall_commits(slow.server.state.backend):
             for _ in range(6):
-                await fill(leader)
+                await write_past_limit(leader)
             missing = (
                 leader.server.consensus.raft.committed
                 - slow.server.consensus.raft._storage.last_index()
             )
             assert missing > 100
-        await cluster.agree()
+        await cluster.wait_for_same_state()
 
 
-@story
+@async_test
 @pytest.mark.interpreted_only
-async def test_one_alone_has_its_clients_wait_and_refuses_them_in_the_end(
+async def test_stalled_single_member_delays_and_then_rejects_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(raftnode, "MAX_UNAPPLIED", LIMIT)
-    async with cluster_of(tmp_path, "a") as cluster:
-        alone = await cluster.leader()
-        with stalled(alone.server.state.backend):
-            filling = asyncio.create_task(fill(alone))
-            await cluster.until("crowded", lambda: is_full(alone))
-            more = asyncio.gather(*(alone.put(f"more{i}", VALUE) for i in range(100)))
-            await cluster.until("full", lambda: alone.server.consensus.proposer.full)
-            with pytest.raises(Refused, match=errors.RequestTooManyRequests.message):
-                await alone.put("too much")
-            assert not filling.done()
-        await filling
-        await more
-        await alone.put("too much")
+    monkeypatch.setattr(raftnode, "MAX_UNAPPLIED_BYTES", LIMIT_BYTES)
+    async with run_inprocess_cluster(tmp_path, "a") as cluster:
+        node = await cluster.wait_for_leader()
+        with stall_commits(node.server.state.backend):
+            write_task = asyncio.create_task(write_past_limit(node))
+            await cluster.wait_until("crowded", lambda: is_over_limit(node))
+            extra_puts = asyncio.gather(*(node.put(f"more{i}", LARGE_VALUE) for i in range(100)))
+            await cluster.wait_until(
+                "full", lambda: node.server.consensus.proposer.apply_backlog_full
+            )
+            with pytest.raises(RequestFailedError, match=errors.RequestTooManyRequests.message):
+                await node.put("too much")
+            assert not write_task.done()
+        await write_task
+        await extra_puts
+        await node.put("too much")
 
 
-@story
+@async_test
 @pytest.mark.interpreted_only
-async def test_a_database_from_the_leader_makes_room(tmp_path: Path) -> None:
-    async with cluster_of(tmp_path, **SHORT) as cluster:
-        leader = await cluster.leader()
-        slow = cluster.followers(leader)[0]
-        await cluster.agree()
-        with stalled(slow.server.state.backend):
-            await fill(leader)
-            await cluster.until("full", lambda: is_full(slow))
-            cluster.wire.isolate(slow.id)
-            behind = slow.server.consensus.raft.committed
-            storage = leader.server.upkeep.snapshots.storage
-            while storage.first_index() <= behind + 1:
-                await fill(leader)
-            cluster.wire.heal()
-            await cluster.until("received", lambda: slow.server.peers.installer.busy)
-            await fill(leader)
-        await cluster.agree()
-        assert cluster.wire.snapshots
+async def test_snapshot_install_clears_backpressure(tmp_path: Path) -> None:
+    async with run_inprocess_cluster(tmp_path, **SHORT_LOG_SETTINGS) as cluster:
+        leader = await cluster.wait_for_leader()
+        slow = cluster.get_followers(leader)[0]
+        await cluster.wait_for_same_state()
+        with stall_commits(slow.server.state.backend):
+            await write_past_limit(leader)
+            await cluster.wait_until("full", lambda: is_over_limit(slow))
+            cluster.network.isolate(slow.id)
+            committed = slow.server.consensus.raft.committed
+            storage = leader.server.maintenance.snapshots.storage
+            while storage.first_index() <= committed + 1:
+                await write_past_limit(leader)
+            cluster.network.heal()
+            await cluster.wait_until("received", lambda: slow.server.peers.installer.is_installing)
+            await write_past_limit(leader)
+        await cluster.wait_for_same_state()
+        assert cluster.network.snapshots
         await slow.put("more")

@@ -12,79 +12,84 @@ from typing import Any, Self
 
 from kvorum.common.h2.core import Limits
 from kvorum.common.h2.server import GrpcServer
-from kvorum.common.log import DEBUG, Log, Logger
-from kvorum.common.telemetry import Telemetry
-from kvorum.member.peer.context import Timing
+from kvorum.common.log import DEBUG, LogCore, Logger
+from kvorum.common.telemetry import MemberMetrics
+from kvorum.member.peer.context import TransportTiming
 from kvorum.member.peer.handshake import HistoryID
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.peer.interface import OutgoingSnapshot, RemovedMember, WrongMember
-from kvorum.member.peer.rafthttp import Rafthttp
-from kvorum.member.peer.service import PEER_LIMITS, PeerService, takes_upgrade, wants_body_stream
+from kvorum.member.peer.interface import OutgoingSnapshot, RemovedMemberError, WrongRecipientError
+from kvorum.member.peer.rafthttp import RaftHttpTransport
+from kvorum.member.peer.service import (
+    PEER_LIMITS,
+    PeerHttpHandler,
+    is_reverse_dial_upgrade,
+    should_stream_body,
+)
 from kvorum.member.raft.types import Entry, Message, MsgType, Snapshot, SnapshotMetadata
-from tests.harness.loops import until
+from tests.harness.loops import poll_until
 from tests.harness.ports import free_port
 
-CLUSTER = 0xC1C1
-FAST = Timing(dial=1.0, idle=1.0, heartbeat=0.2, redial=0.02, probe=0.05)
+CLUSTER_ID = 0xC1C1
+FAST_TIMING = TransportTiming(dial=1.0, idle=1.0, heartbeat=0.2, redial=0.02, probe=0.05)
 
 
-class FakeHost:
+class FakeTransportHost:
     """Keeps what it is given, and reports nothing to anybody."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.got: list[Message] = []
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.received: list[Message] = []
         self.removed: set[int] = set()
-        self.refuse: type[Exception] | Exception | None = None
+        self.receive_error: type[Exception] | Exception | None = None
         self.unreachable: list[int] = []
         self.snapshots: list[tuple[Message, Path]] = []
-        self.reports: list[tuple[int, bool]] = []
-        self.told = 0
+        self.snapshot_reports: list[tuple[int, bool]] = []
+        self.removal_notices = 0
         self.database: Iterable[bytes] = ()
         self.database_size = 0
-        self.lends_images = False
-        self.asked_for_images: list[bool] = []
+        self.serves_raw_copies = False
+        self.raw_copy_requests: list[bool] = []
         self.index: bytes | None = None  # that of the keys, to send
         self.indexes: list[Path] = []  # what came, each before its database
 
     def receive(self, message: Message) -> None:
-        if self.refuse is not None:
-            raise self.refuse
-        self.got.append(message)
+        if self.receive_error is not None:
+            raise self.receive_error
+        self.received.append(message)
 
     async def receive_snapshot(self, message: Message, database: Path) -> None:
-        if self.refuse is not None:
-            raise self.refuse
+        if self.receive_error is not None:
+            raise self.receive_error
         self.snapshots.append((message, database))
 
-    async def receive_index(self, message: Message, index: Path) -> None:
-        if self.refuse is not None:
-            raise self.refuse
+    async def receive_key_index(self, message: Message, index: Path) -> None:
+        if self.receive_error is not None:
+            raise self.receive_error
         assert len(self.indexes) == len(self.snapshots)
         self.indexes.append(index)
 
     def snapshot_directory(self) -> Path:
-        return self.folder
+        return self.directory
 
     @asynccontextmanager
     async def open_snapshot(
-        self, message: Message, *, image: bool = False
+        self, message: Message, *, raw: bool = False
     ) -> AsyncIterator[OutgoingSnapshot]:
-        async def chunks() -> AsyncIterator[bytes]:
-            for piece in self.database:
-                yield piece
+        async def iter_chunks() -> AsyncIterator[bytes]:
+            for chunk in self.database:
+                yield chunk
 
-        self.asked_for_images.append(image)
-        as_it_is = image and self.lends_images
-        yield OutgoingSnapshot(message, self.database_size, chunks(), as_it_is)
+        self.raw_copy_requests.append(raw)
+        is_raw_copy = raw and self.serves_raw_copies
+        yield OutgoingSnapshot(message, self.database_size, iter_chunks(), is_raw_copy)
 
     @asynccontextmanager
-    async def open_index(self, message: Message) -> AsyncIterator[OutgoingSnapshot | None]:
-        async def chunks(index: bytes) -> AsyncIterator[bytes]:
+    async def open_key_index(self, message: Message) -> AsyncIterator[OutgoingSnapshot | None]:
+        async def iter_chunks(index: bytes) -> AsyncIterator[bytes]:
             yield index
 
         index = self.index
-        yield index and OutgoingSnapshot(message, len(index), chunks(index), image=True)
+        yield index and OutgoingSnapshot(message, len(index), iter_chunks(index), raw=True)
 
     def history_id(self) -> HistoryID:
         return HistoryID()
@@ -99,13 +104,13 @@ class FakeHost:
         self.unreachable.append(member)
 
     def report_snapshot(self, member: int, ok: bool) -> None:
-        self.reports.append((member, ok))
+        self.snapshot_reports.append((member, ok))
 
     def on_removed(self) -> None:
-        self.told += 1
+        self.removal_notices += 1
 
 
-class Lines(Log):
+class RecordingLog(LogCore):
     """A log that keeps its lines: (message, fields)."""
 
     def __init__(self) -> None:
@@ -116,34 +121,34 @@ class Lines(Log):
     def write(self, level: int, caller: str, msg: str, fields: Any) -> None:
         self.lines.append((msg, dict(fields)))
 
-    def texts(self) -> list[str]:
-        return [text for text, _ in self.lines]
+    def get_messages(self) -> list[str]:
+        return [message for message, _ in self.lines]
 
 
-class Node:
+class TransportNode:
     """A transport, its fake host, and a listener that can be stopped and started again."""
 
     def __init__(
         self,
         member: int,
-        folder: Path,
+        directory: Path,
         *,
-        cluster: int = CLUSTER,
-        timing: Timing = FAST,
+        cluster: int = CLUSTER_ID,
+        timing: TransportTiming = FAST_TIMING,
         limits: Limits = PEER_LIMITS,
         port: int | None = None,
     ) -> None:
         self.id = member
         self.port = port or free_port()
         self.url = f"http://127.0.0.1:{self.port}"
-        self.host = FakeHost(folder)
-        self.telemetry = Telemetry()
+        self.host = FakeTransportHost(directory)
+        self.telemetry = MemberMetrics()
         self.http = HttpClient()
-        self.log = Lines()
+        self.log = RecordingLog()
         self.errors: list[BaseException] = []
-        self.transport = Rafthttp(
+        self.transport = RaftHttpTransport(
             self.host,
-            local=member,
+            local_id=member,
             cluster_id=cluster,
             urls=[self.url],
             http=self.http,
@@ -151,7 +156,7 @@ class Node:
             timing=timing,
             logger=Logger(self.log),
         )
-        self.service = PeerService(self.transport)
+        self.service = PeerHttpHandler(self.transport)
         self._limits = limits
         self._server: GrpcServer | None = None
 
@@ -161,14 +166,14 @@ class Node:
             self.service.handle,
             self._limits,
             report=lambda _, error: self.errors.append(error),
-            wants_body_stream=wants_body_stream,
-            takes_upgrade=takes_upgrade,
+            wants_body_stream=should_stream_body,
+            accepts_upgrade=is_reverse_dial_upgrade,
         )
-        self.service.serve_by(server)
+        self.service.set_reverse_dial_listener(server)
         await server.listen(socket.create_server(("127.0.0.1", self.port)))
         self._server = server
 
-    def deaf(self) -> None:
+    def stop_listening(self) -> None:
         """Stop listening and cut everybody off."""
         if self._server is not None:
             self._server.close()
@@ -177,7 +182,7 @@ class Node:
     async def close(self) -> None:
         await self.transport.close()
         await self.http.close()
-        self.deaf()
+        self.stop_listening()
         assert [repr(error) for error in self.errors] == []
 
     async def __aenter__(self) -> Self:
@@ -187,55 +192,73 @@ class Node:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    def knows(self, *others: Node) -> None:
+    def add_peers(self, *others: TransportNode) -> None:
         for other in others:
             self.transport.add_peer(other.id, [other.url])
 
-    def streams_to(self, other: Node) -> bool:
+    def has_streams_to(self, other: TransportNode) -> bool:
         """Whether both streams to the other are open."""
         peer = self.transport.peers.get(other.id)
-        return peer is not None and peer._appends.attached and peer._others.attached
+        return (
+            peer is not None
+            and peer._msgapp_writer.is_attached
+            and peer._message_writer.is_attached
+        )
 
-    def message(self, to: Node, type: MsgType = MsgType.HEARTBEAT, **fields: Any) -> Message:
+    def make_message(
+        self, to: TransportNode, type: MsgType = MsgType.HEARTBEAT, **fields: Any
+    ) -> Message:
         return Message(type, to.id, self.id, 1, **fields)
 
-    def append(self, to: Node, index: int, *sizes: int, term: int = 1) -> Message:
+    def make_append(self, to: TransportNode, index: int, *sizes: int, term: int = 1) -> Message:
         """Entries of these sizes, after ``index``."""
         entries = [Entry(term, index + n, data=b"%d" % n * size) for n, size in enumerate(sizes, 1)]
         return Message(
             MsgType.APP, to.id, self.id, term, log_term=term, index=index, entries=entries
         )
 
-    def snapshot(self, to: Node, index: int = 10) -> Message:
-        return self.message(
+    def make_snapshot(self, to: TransportNode, index: int = 10) -> Message:
+        return self.make_message(
             to, MsgType.SNAP, snapshot=Snapshot(b"v2", SnapshotMetadata(index=index, term=1))
         )
 
 
 @contextlib.asynccontextmanager
-async def nodes(count: int, folder: Path, **options: Any) -> AsyncIterator[list[Node]]:
+async def start_nodes(
+    count: int, directory: Path, **options: Any
+) -> AsyncIterator[list[TransportNode]]:
     """Members that know each other, all streams open."""
-    made = []
+    nodes = []
     async with contextlib.AsyncExitStack() as stack:
         for number in range(1, count + 1):
-            home = folder / f"n{number}"
-            home.mkdir(exist_ok=True)
-            made.append(await stack.enter_async_context(Node(number, home, **options)))
-        for node in made:
-            node.knows(*(other for other in made if other is not node))
-        for node, other in pairs(made):
-            await until(lambda node=node, other=other: node.streams_to(other))
-        yield made
+            node_dir = directory / f"n{number}"
+            node_dir.mkdir(exist_ok=True)
+            nodes.append(
+                await stack.enter_async_context(TransportNode(number, node_dir, **options))
+            )
+        for node in nodes:
+            node.add_peers(*(other for other in nodes if other is not node))
+        for node, other in iter_node_pairs(nodes):
+            await poll_until(lambda node=node, other=other: node.has_streams_to(other))
+        yield nodes
 
 
-def pairs(made: list[Node]) -> Iterator[tuple[Node, Node]]:
-    return ((node, other) for node in made for other in made if node is not other)
+def iter_node_pairs(nodes: list[TransportNode]) -> Iterator[tuple[TransportNode, TransportNode]]:
+    return ((node, other) for node in nodes for other in nodes if node is not other)
 
 
-async def settle() -> None:
+async def yield_to_event_loop() -> None:
     """A few turns of the loop."""
     for _ in range(5):
         await asyncio.sleep(0)
 
 
-__all__ = ["CLUSTER", "FAST", "FakeHost", "Node", "RemovedMember", "WrongMember", "nodes"]
+__all__ = [
+    "CLUSTER_ID",
+    "FAST_TIMING",
+    "FakeTransportHost",
+    "RemovedMemberError",
+    "TransportNode",
+    "WrongRecipientError",
+    "start_nodes",
+]

@@ -7,74 +7,80 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any
 
-Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Coroutine[Any, Any, None]]
+ConnectionHandler = Callable[
+    [asyncio.StreamReader, asyncio.StreamWriter], Coroutine[Any, Any, None]
+]
 
 
 @asynccontextmanager
-async def serving(serve: Serve) -> AsyncIterator[str]:
+async def run_tcp_server(handler: ConnectionHandler) -> AsyncIterator[str]:
     """The URL of a server that serves its connections so."""
-    server = await asyncio.start_server(serve, "127.0.0.1", 0)
+    server = await asyncio.start_server(handler, "127.0.0.1", 0)
     try:
         yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
     finally:
         server.close()
 
 
-class RawServer:
-    """Answers each request with the next of ``replies``, raw bytes; None closes the connection,
+class ScriptedHttpServer:
+    """Answers each request with the next of ``responses``, raw bytes; None closes the connection,
     ``...`` keeps it without an answer. A reply that ends with ``CLOSE`` is the last."""
 
     CLOSE = b"<close>"
 
-    def __init__(self, *replies: bytes | Any | None) -> None:
-        self.replies = list(replies)
-        self.heads: list[bytes] = []
-        self.bodies: list[bytes] = []
+    def __init__(self, *responses: bytes | Any | None) -> None:
+        self.responses = list(responses)
+        self.request_headers: list[bytes] = []
+        self.request_bodies: list[bytes] = []
         self.connections = 0
-        self.open = 0
+        self.open_connections = 0
         self.url = ""
 
-    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handle_connection(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
         self.connections += 1
-        self.open += 1
+        self.open_connections += 1
         try:
-            while await self._one(reader, writer):
+            while await self._handle_request(reader, writer):
                 pass
         except (OSError, asyncio.IncompleteReadError):
             pass
         finally:
-            self.open -= 1
+            self.open_connections -= 1
             writer.close()
 
-    async def _one(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
-        head = await reader.readuntil(b"\r\n\r\n")
-        self.heads.append(head)
-        self.bodies.append(await self._body(head, reader))
-        reply = self.replies.pop(0)
-        if reply is None:
+    async def _handle_request(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> bool:
+        headers = await reader.readuntil(b"\r\n\r\n")
+        self.request_headers.append(headers)
+        self.request_bodies.append(await self._read_body(headers, reader))
+        response = self.responses.pop(0)
+        if response is None:
             return False
-        if reply is ...:
+        if response is ...:
             await reader.read()
             return False
-        last = reply.endswith(self.CLOSE)
-        writer.write(reply.removesuffix(self.CLOSE))
+        is_last = response.endswith(self.CLOSE)
+        writer.write(response.removesuffix(self.CLOSE))
         await writer.drain()
-        return not last
+        return not is_last
 
-    async def _body(self, head: bytes, reader: asyncio.StreamReader) -> bytes:
-        lower = head.lower()
+    async def _read_body(self, headers: bytes, reader: asyncio.StreamReader) -> bytes:
+        lower = headers.lower()
         if b"transfer-encoding: chunked" in lower:
             parts = []
             while size := int(await reader.readline(), 16):
                 parts.append((await reader.readexactly(size + 2))[:-2])
             await reader.readline()
             return b"".join(parts)
-        _, found, rest = lower.partition(b"content-length: ")
-        return await reader.readexactly(int(rest.split()[0])) if found else b""
+        _, separator, rest = lower.partition(b"content-length: ")
+        return await reader.readexactly(int(rest.split()[0])) if separator else b""
 
 
 @asynccontextmanager
-async def raw_server(*replies: bytes | Any | None) -> AsyncIterator[RawServer]:
-    site = RawServer(*replies)
-    async with serving(site.serve) as site.url:
-        yield site
+async def run_scripted_server(*responses: bytes | Any | None) -> AsyncIterator[ScriptedHttpServer]:
+    server = ScriptedHttpServer(*responses)
+    async with run_tcp_server(server.handle_connection) as server.url:
+        yield server

@@ -11,17 +11,27 @@ from typing import Any, cast
 import pytest
 
 from kvorum.common.h2.server import HttpRequest, HttpResponse
-from kvorum.member.peer.handshake import HistoryID, Identity, check_compatibility, parse_id
-from kvorum.member.peer.http_client import HttpReply
+from kvorum.member.peer.handshake import (
+    HistoryID,
+    LocalIdentity,
+    check_compatibility,
+    parse_member_id,
+)
+from kvorum.member.peer.http_client import ClientResponse
 from kvorum.member.peer.rafthttp import MAX_REMOTES
 from kvorum.member.raft import codec
 from kvorum.member.raft.types import Message, MsgType
-from tests.harness.loops import run, story, until
-from tests.integration.member.peer.peerlab import CLUSTER, Node, RemovedMember, WrongMember
-from tests.integration.member.peer.peersite import raw_server
+from tests.harness.loops import async_test, poll_until, run_async
+from tests.integration.member.peer.peerlab import (
+    CLUSTER_ID,
+    RemovedMemberError,
+    TransportNode,
+    WrongRecipientError,
+)
+from tests.integration.member.peer.peersite import run_scripted_server
 
-US = Identity(0xA1, CLUSTER, ("http://h:1", "http://h:2"), version="3.7.1")
-THEM = {
+LOCAL_IDENTITY = LocalIdentity(0xA1, CLUSTER_ID, ("http://h:1", "http://h:2"), version="3.7.1")
+PEER_HEADERS = {
     "X-Server-From": "b2",
     "X-Server-Version": "3.7.1",
     "X-Min-Cluster-Version": "3.0.0",
@@ -29,26 +39,26 @@ THEM = {
 }
 
 
-def lower(headers: dict[str, str]) -> dict[str, str]:
+def lowercase_header_names(headers: dict[str, str]) -> dict[str, str]:
     return {name.lower(): value for name, value in headers.items()}
 
 
 # --- headers
 
 
-def test_what_we_tell() -> None:
-    assert US.request_headers() == {
+def test_request_headers_identify_member() -> None:
+    assert LOCAL_IDENTITY.build_request_headers() == {
         "X-Server-From": "a1",
         "X-Server-Version": "3.7.1",
         "X-Min-Cluster-Version": "3.0.0",
         "X-Etcd-Cluster-ID": "c1c1",
         "X-PeerURLs": "http://h:1,http://h:2",
     }
-    assert US.stream_headers(0xB2)["X-Raft-To"] == "b2"
+    assert LOCAL_IDENTITY.build_stream_headers(0xB2)["X-Raft-To"] == "b2"
 
 
 @pytest.mark.parametrize(
-    ("change", "refusal"),
+    ("overrides", "expected"),
     [
         ({}, None),
         ({"X-Server-Version": "3.7.0-rc.0"}, None),
@@ -68,9 +78,13 @@ def test_what_we_tell() -> None:
         ({"X-Etcd-Cluster-ID": "1", "X-Server-Version": "2.3.0"}, "incompatible version"),
     ],
 )
-def test_compatibility(change: dict[str, str], refusal: str | None) -> None:
-    found = check_compatibility(US, lower(THEM | change))
-    assert (found and found.text) == refusal
+def test_compatibility_check_compares_version_and_cluster_id(
+    overrides: dict[str, str], expected: str | None
+) -> None:
+    rejection = check_compatibility(
+        LOCAL_IDENTITY, lowercase_header_names(PEER_HEADERS | overrides)
+    )
+    assert (rejection and rejection.text) == expected
 
 
 @pytest.mark.parametrize(
@@ -89,81 +103,171 @@ def test_compatibility(change: dict[str, str], refusal: str | None) -> None:
         ("1" * 100, None),
     ],
 )
-def test_ids(text: str, member: int | None) -> None:
-    assert parse_id(text) == member
+def test_member_id_is_parsed_as_64_bit_hex(text: str, member: int | None) -> None:
+    assert parse_member_id(text) == member
 
 
 # --- the peer port, in the order of the checks
 
 
-async def answered(
-    node: Node, method: str, path: str, headers: dict[str, str] | None = None, body: bytes = b""
+async def send_request(
+    node: TransportNode,
+    method: str,
+    path: str,
+    headers: dict[str, str] | None = None,
+    body: bytes = b"",
 ) -> HttpResponse:
-    named = [(name.lower(), value) for name, value in (headers or {}).items()]
-    request = HttpRequest(method, path, "", named, body, "1.1", peer="127.0.0.1:5")
-    answer = node.service.handle(request)
-    return answer if isinstance(answer, HttpResponse) else await cast(Awaitable[Any], answer)
+    header_pairs = [(name.lower(), value) for name, value in (headers or {}).items()]
+    request = HttpRequest(method, path, "", header_pairs, body, "1.1", peer="127.0.0.1:5")
+    response = node.service.handle(request)
+    return response if isinstance(response, HttpResponse) else await cast(Awaitable[Any], response)
 
 
-def at_node(folder: Path, story: Callable[[Node], Coroutine[Any, Any, None]]) -> None:
-    async def work() -> None:
-        node = Node(0xA1, folder)
+def run_with_node(
+    directory: Path, scenario: Callable[[TransportNode], Coroutine[Any, Any, None]]
+) -> None:
+    async def run_and_close() -> None:
+        node = TransportNode(0xA1, directory)
         node.transport.add_peer(0xB2, ["http://127.0.0.1:1"])
-        await story(node)
+        await scenario(node)
         await node.close()
 
-    run(work())
+    run_async(run_and_close())
 
 
-STREAM = "/raft/stream/message/b2"
-BEAT = codec.encode_message(Message(MsgType.HEARTBEAT, 0xA1, 0xB2, 1))
-TO = {"X-Raft-To": "a1"}
-OLD = {"X-Server-Version": "2.3.0"}
-ALIEN = {"X-Etcd-Cluster-ID": "9"}
+STREAM_PATH = "/raft/stream/message/b2"
+ENCODED_HEARTBEAT = codec.encode_message(Message(MsgType.HEARTBEAT, 0xA1, 0xB2, 1))
+RECIPIENT_HEADER = {"X-Raft-To": "a1"}
+OLD_VERSION_HEADER = {"X-Server-Version": "2.3.0"}
+OTHER_CLUSTER_HEADER = {"X-Etcd-Cluster-ID": "9"}
 
 
 @pytest.mark.parametrize(
     ("method", "path", "headers", "body", "status", "text"),
     [
-        ("GET", "/raft", THEM, b"", 405, "Method Not Allowed"),
-        ("POST", "/raft", {}, BEAT, 412, "incompatible version"),
-        ("POST", "/raft", THEM | OLD, BEAT, 412, "incompatible version"),
-        ("POST", "/raft", THEM | ALIEN, BEAT, 412, "cluster ID mismatch"),
-        ("POST", "/raft", THEM, b"\xff", 400, "error unmarshalling raft message"),
-        ("POST", "/raft", THEM, b"\x08\x07", 400, "wrong raft message type"),
-        ("POST", "/raft", THEM, BEAT, 204, None),
-        ("POST", STREAM, THEM | TO, b"", 405, "Method Not Allowed"),
-        ("GET", STREAM, THEM | TO | OLD, b"", 412, "incompatible version"),
-        ("GET", STREAM, THEM | TO | ALIEN, b"", 412, "cluster ID mismatch"),
-        ("GET", "/raft/stream/b2", THEM | TO, b"", 404, "invalid path"),
-        ("GET", "/raft/stream/msgappv2/b2", THEM | TO, b"", 404, "invalid path"),
-        ("GET", "/raft/stream/message/b2/", THEM | TO, b"", 404, "invalid path"),
-        ("GET", "/raft/stream/message/xyz", THEM | TO, b"", 404, "invalid from"),
-        ("GET", "/raft/stream/message/", THEM | TO, b"", 404, "invalid from"),
-        ("GET", "/raft/stream/message/dead", THEM | TO, b"", 410, "removed member"),
-        ("GET", "/raft/stream/msgapp/dead", THEM, b"", 410, "removed member"),
-        ("GET", "/raft/stream/message/c3", THEM | TO, b"", 404, "error sender not found"),
-        ("GET", STREAM, THEM, b"", 412, "to field mismatch"),
-        ("GET", STREAM, THEM | {"X-Raft-To": "0a1"}, b"", 412, "to field mismatch"),
-        ("GET", STREAM, THEM | TO, b"", 200, None),
-        ("GET", "/raft/stream/msgapp/b2", THEM | TO, b"", 200, None),
-        ("PUT", "/raft/snapshot", THEM, b"", 405, "Method Not Allowed"),
-        ("POST", "/raft/snapshot", THEM | OLD, b"", 412, "incompatible version"),
-        ("POST", "/raft/snapshot", THEM | ALIEN, b"", 412, "cluster ID mismatch"),
+        ("GET", "/raft", PEER_HEADERS, b"", 405, "Method Not Allowed"),
+        ("POST", "/raft", {}, ENCODED_HEARTBEAT, 412, "incompatible version"),
+        (
+            "POST",
+            "/raft",
+            PEER_HEADERS | OLD_VERSION_HEADER,
+            ENCODED_HEARTBEAT,
+            412,
+            "incompatible version",
+        ),
+        (
+            "POST",
+            "/raft",
+            PEER_HEADERS | OTHER_CLUSTER_HEADER,
+            ENCODED_HEARTBEAT,
+            412,
+            "cluster ID mismatch",
+        ),
+        ("POST", "/raft", PEER_HEADERS, b"\xff", 400, "error unmarshalling raft message"),
+        ("POST", "/raft", PEER_HEADERS, b"\x08\x07", 400, "wrong raft message type"),
+        ("POST", "/raft", PEER_HEADERS, ENCODED_HEARTBEAT, 204, None),
+        ("POST", STREAM_PATH, PEER_HEADERS | RECIPIENT_HEADER, b"", 405, "Method Not Allowed"),
+        (
+            "GET",
+            STREAM_PATH,
+            PEER_HEADERS | RECIPIENT_HEADER | OLD_VERSION_HEADER,
+            b"",
+            412,
+            "incompatible version",
+        ),
+        (
+            "GET",
+            STREAM_PATH,
+            PEER_HEADERS | RECIPIENT_HEADER | OTHER_CLUSTER_HEADER,
+            b"",
+            412,
+            "cluster ID mismatch",
+        ),
+        ("GET", "/raft/stream/b2", PEER_HEADERS | RECIPIENT_HEADER, b"", 404, "invalid path"),
+        (
+            "GET",
+            "/raft/stream/msgappv2/b2",
+            PEER_HEADERS | RECIPIENT_HEADER,
+            b"",
+            404,
+            "invalid path",
+        ),
+        (
+            "GET",
+            "/raft/stream/message/b2/",
+            PEER_HEADERS | RECIPIENT_HEADER,
+            b"",
+            404,
+            "invalid path",
+        ),
+        (
+            "GET",
+            "/raft/stream/message/xyz",
+            PEER_HEADERS | RECIPIENT_HEADER,
+            b"",
+            404,
+            "invalid from",
+        ),
+        ("GET", "/raft/stream/message/", PEER_HEADERS | RECIPIENT_HEADER, b"", 404, "invalid from"),
+        (
+            "GET",
+            "/raft/stream/message/dead",
+            PEER_HEADERS | RECIPIENT_HEADER,
+            b"",
+            410,
+            "removed member",
+        ),
+        ("GET", "/raft/stream/msgapp/dead", PEER_HEADERS, b"", 410, "removed member"),
+        (
+            "GET",
+            "/raft/stream/message/c3",
+            PEER_HEADERS | RECIPIENT_HEADER,
+            b"",
+            404,
+            "error sender not found",
+        ),
+        ("GET", STREAM_PATH, PEER_HEADERS, b"", 412, "to field mismatch"),
+        ("GET", STREAM_PATH, PEER_HEADERS | {"X-Raft-To": "0a1"}, b"", 412, "to field mismatch"),
+        ("GET", STREAM_PATH, PEER_HEADERS | RECIPIENT_HEADER, b"", 200, None),
+        ("GET", "/raft/stream/msgapp/b2", PEER_HEADERS | RECIPIENT_HEADER, b"", 200, None),
+        ("PUT", "/raft/snapshot", PEER_HEADERS, b"", 405, "Method Not Allowed"),
         (
             "POST",
             "/raft/snapshot",
-            THEM,
+            PEER_HEADERS | OLD_VERSION_HEADER,
+            b"",
+            412,
+            "incompatible version",
+        ),
+        (
+            "POST",
+            "/raft/snapshot",
+            PEER_HEADERS | OTHER_CLUSTER_HEADER,
+            b"",
+            412,
+            "cluster ID mismatch",
+        ),
+        (
+            "POST",
+            "/raft/snapshot",
+            PEER_HEADERS,
             b"\0\0",
             400,
             "failed to decode raft message (unexpected EOF)",
         ),
-        ("POST", "/raft/snapshot", THEM, bytes(7) + b"\2\x08\x08", 400, "wrong raft message type"),
+        (
+            "POST",
+            "/raft/snapshot",
+            PEER_HEADERS,
+            bytes(7) + b"\2\x08\x08",
+            400,
+            "wrong raft message type",
+        ),
         ("GET", "/raft/", {}, b"", 404, "404 page not found"),
         ("GET", "/", {}, b"", 404, "404 page not found"),
     ],
 )
-def test_answers_of_the_peer_port(
+def test_peer_port_responses_match_etcd(
     tmp_path: Path,
     method: str,
     path: str,
@@ -172,195 +276,219 @@ def test_answers_of_the_peer_port(
     status: int,
     text: str | None,
 ) -> None:
-    async def story(node: Node) -> None:
+    async def run_scenario(node: TransportNode) -> None:
         node.host.removed = {0xDEAD}
-        response = await answered(node, method, path, headers, body)
+        response = await send_request(node, method, path, headers, body)
         assert response.status == status
         if text is not None:
             assert response.body == text.encode() + b"\n"
-        sent = dict(response.headers)
+        response_headers = dict(response.headers)
         if status == 405:
             allowed = "GET" if "stream" in path else "POST"
-            assert sent["Allow"] == allowed
+            assert response_headers["Allow"] == allowed
         elif path.startswith("/raft/stream/"):
-            assert sent["X-Server-Version"] == "3.7.1"
+            assert response_headers["X-Server-Version"] == "3.7.1"
         if status != 405 and text != "404 page not found":
-            assert sent["X-Etcd-Cluster-ID"] == "c1c1"
-        assert len(node.host.got) == (status == 204)
+            assert response_headers["X-Etcd-Cluster-ID"] == "c1c1"
+        assert len(node.host.received) == (status == 204)
 
-    at_node(tmp_path, story)
+    run_with_node(tmp_path, run_scenario)
 
 
-@pytest.mark.parametrize("error", [RemovedMember("gone"), WrongMember()])
-def test_a_message_that_the_host_refuses_is_no_403(tmp_path: Path, error: Exception) -> None:
+@pytest.mark.parametrize("error", [RemovedMemberError("gone"), WrongRecipientError()])
+def test_message_rejected_by_host_returns_500_instead_of_403(
+    tmp_path: Path, error: Exception
+) -> None:
     """An etcd that gets 403 stops itself for good."""
 
-    async def story(node: Node) -> None:
-        node.host.refuse = type(error)
-        response = await answered(node, "POST", "/raft", THEM, BEAT)
+    async def run_scenario(node: TransportNode) -> None:
+        node.host.receive_error = type(error)
+        response = await send_request(node, "POST", "/raft", PEER_HEADERS, ENCODED_HEARTBEAT)
         assert (response.status, response.body) == (500, b"error processing raft message\n")
         assert ("connection", "close") in response.headers
 
-    at_node(tmp_path, story)
+    run_with_node(tmp_path, run_scenario)
 
 
-def test_local_messages_from_outside_are_ignored(tmp_path: Path) -> None:
-    async def story(node: Node) -> None:
+def test_local_message_types_from_peers_are_ignored(tmp_path: Path) -> None:
+    async def run_scenario(node: TransportNode) -> None:
         for kind in (0, 1, 10, 11, 12, 19, 20, 21, 22):
-            response = await answered(node, "POST", "/raft", THEM, b"\x08%c\x10\x01" % kind)
+            response = await send_request(
+                node, "POST", "/raft", PEER_HEADERS, b"\x08%c\x10\x01" % kind
+            )
             assert response.status == 204
-        assert node.host.got == []
+        assert node.host.received == []
 
-    at_node(tmp_path, story)
+    run_with_node(tmp_path, run_scenario)
 
 
-def test_probing(tmp_path: Path) -> None:
-    async def story(node: Node) -> None:
-        node.transport.ctx.wall = lambda: 1_700_000_000_000_000_042
-        response = await answered(node, "GET", "/raft/probing")
+def test_probing_endpoint_returns_current_time(tmp_path: Path) -> None:
+    async def run_scenario(node: TransportNode) -> None:
+        node.transport.ctx.time_ns = lambda: 1_700_000_000_000_000_042
+        response = await send_request(node, "GET", "/raft/probing")
         assert response.body == b'{"OK":true,"Now":"2023-11-14T22:13:20.000000042Z"}\n'
         clock = datetime.fromisoformat(json.loads(cast(bytes, response.body))["Now"])
         assert int(clock.timestamp()) == 1_700_000_000
 
-    at_node(tmp_path, story)
+    run_with_node(tmp_path, run_scenario)
 
 
 # --- remotes
 
 
-def test_a_stranger_is_remembered_by_its_urls(tmp_path: Path) -> None:
-    async def story(node: Node) -> None:
+def test_unknown_sender_with_peer_urls_is_added_as_remote(tmp_path: Path) -> None:
+    async def run_scenario(node: TransportNode) -> None:
         urls = {"X-PeerURLs": "http://127.0.0.1:5,http://127.0.0.1:6"}
-        stranger = THEM | TO | urls | {"X-Server-From": "c3"}
-        await answered(node, "GET", "/raft/stream/message/c3", stranger)
-        assert [str(url) for url in node.transport.remotes[0xC3].contact.picker.urls] == [
+        unknown_sender = PEER_HEADERS | RECIPIENT_HEADER | urls | {"X-Server-From": "c3"}
+        await send_request(node, "GET", "/raft/stream/message/c3", unknown_sender)
+        assert [str(url) for url in node.transport.remotes[0xC3].state.picker.urls] == [
             "http://127.0.0.1:5",
             "http://127.0.0.1:6",
         ]
-        await answered(node, "POST", "/raft", THEM | urls, BEAT)  # a peer is no remote
-        own = {"X-Server-From": "a1"}
-        await answered(node, "POST", "/raft", THEM | urls | own, BEAT)
-        await answered(node, "POST", "/raft", THEM | urls | {"X-Server-From": "0"}, BEAT)
-        await answered(node, "POST", "/raft", THEM | {"X-Server-From": "c4"}, BEAT)
-        bad = {"X-Server-From": "c5", "X-PeerURLs": "nonsense"}
-        await answered(node, "POST", "/raft", THEM | bad, BEAT)
+        await send_request(
+            node, "POST", "/raft", PEER_HEADERS | urls, ENCODED_HEARTBEAT
+        )  # a peer is no remote
+        own_id = {"X-Server-From": "a1"}
+        await send_request(node, "POST", "/raft", PEER_HEADERS | urls | own_id, ENCODED_HEARTBEAT)
+        await send_request(
+            node, "POST", "/raft", PEER_HEADERS | urls | {"X-Server-From": "0"}, ENCODED_HEARTBEAT
+        )
+        await send_request(
+            node, "POST", "/raft", PEER_HEADERS | {"X-Server-From": "c4"}, ENCODED_HEARTBEAT
+        )
+        malformed = {"X-Server-From": "c5", "X-PeerURLs": "nonsense"}
+        await send_request(node, "POST", "/raft", PEER_HEADERS | malformed, ENCODED_HEARTBEAT)
         node.host.removed = {0xC6}
-        await answered(node, "POST", "/raft", THEM | urls | {"X-Server-From": "c6"}, BEAT)
+        await send_request(
+            node, "POST", "/raft", PEER_HEADERS | urls | {"X-Server-From": "c6"}, ENCODED_HEARTBEAT
+        )
         assert list(node.transport.remotes) == [0xC3]
-        assert "ignored malformed peer URLs" in node.log.texts()
+        assert "ignored malformed peer URLs" in node.log.get_messages()
         node.transport.add_peer(0xC3, ["http://127.0.0.1:5"])
         assert not node.transport.remotes
 
-    at_node(tmp_path, story)
+    run_with_node(tmp_path, run_scenario)
 
 
-def test_remotes_are_bounded(tmp_path: Path) -> None:
-    async def story(node: Node) -> None:
+def test_number_of_remotes_is_limited(tmp_path: Path) -> None:
+    async def run_scenario(node: TransportNode) -> None:
         for member in range(0x1000, 0x1000 + 3 * MAX_REMOTES):
-            stranger = {"X-Server-From": f"{member:x}", "X-PeerURLs": "http://127.0.0.1:5"}
-            await answered(node, "POST", "/raft", THEM | stranger, BEAT)
+            unknown_sender = {"X-Server-From": f"{member:x}", "X-PeerURLs": "http://127.0.0.1:5"}
+            await send_request(
+                node, "POST", "/raft", PEER_HEADERS | unknown_sender, ENCODED_HEARTBEAT
+            )
         assert len(node.transport.remotes) == MAX_REMOTES
 
-    at_node(tmp_path, story)
+    run_with_node(tmp_path, run_scenario)
 
 
 # --- what a dialler makes of the answers
 
 
-def refused(status: str, text: str = "", version: str = "3.7.1") -> bytes:
+def make_error_response(status: str, text: str = "", version: str = "3.7.1") -> bytes:
     body = text.encode() + b"\n"
-    head = f"HTTP/1.1 {status}\r\nX-Server-Version: {version}\r\nX-Etcd-Cluster-Id: 9\r\n"
-    return head.encode() + b"Content-Length: %d\r\n\r\n" % len(body) + body
+    headers = f"HTTP/1.1 {status}\r\nX-Server-Version: {version}\r\nX-Etcd-Cluster-Id: 9\r\n"
+    return headers.encode() + b"Content-Length: %d\r\n\r\n" % len(body) + body
 
 
 @pytest.mark.parametrize(
-    ("answer", "error"),
+    ("response", "error"),
     [
-        (refused("404 Not Found"), "peer b2 failed to find local node a1"),
-        (refused("412 Precondition Failed", "incompatible version"), "incompatible version"),
-        (refused("412 Precondition Failed", "cluster ID mismatch"), "cluster ID mismatch"),
-        (refused("412 Precondition Failed", "to field mismatch"), "unhandled error"),
-        (refused("503 Service Unavailable"), "unhandled http status 503"),
+        (make_error_response("404 Not Found"), "peer b2 failed to find local node a1"),
+        (
+            make_error_response("412 Precondition Failed", "incompatible version"),
+            "incompatible version",
+        ),
+        (
+            make_error_response("412 Precondition Failed", "cluster ID mismatch"),
+            "cluster ID mismatch",
+        ),
+        (make_error_response("412 Precondition Failed", "to field mismatch"), "unhandled error"),
+        (make_error_response("503 Service Unavailable"), "unhandled http status 503"),
         (b"nonsense\r\n\r\n", "malformed HTTP response"),
         (None, "connection closed by the other side"),
     ],
 )
-@story
-async def test_a_dialler_says_why_and_goes_on(tmp_path: Path, answer: Any, error: str) -> None:
-    async with raw_server(*[answer] * 100) as site:
-        node = Node(0xA1, tmp_path)
-        node.transport.add_peer(0xB2, [site.url])
-        await until(lambda: len(site.heads) >= 6)
-        wrong = [str(f.get("error")) for text, f in node.log.lines if "deactivated" in text]
-        assert any(error in one for one in wrong), wrong
-        assert node.host.told == 0
+@async_test
+async def test_dialer_logs_error_and_retries(tmp_path: Path, response: Any, error: str) -> None:
+    async with run_scripted_server(*[response] * 100) as server:
+        node = TransportNode(0xA1, tmp_path)
+        node.transport.add_peer(0xB2, [server.url])
+        await poll_until(lambda: len(server.request_headers) >= 6)
+        logged_errors = [str(f.get("error")) for text, f in node.log.lines if "deactivated" in text]
+        assert any(error in logged for logged in logged_errors), logged_errors
+        assert node.host.removal_notices == 0
         assert node.transport.active_since(0xB2) is None
         await node.close()
 
 
-@story
-async def test_410_tells_the_host_once_that_it_was_removed(tmp_path: Path) -> None:
-    async with raw_server(*[refused("410 Gone", "removed member")] * 100) as site:
-        node = Node(0xA1, tmp_path)
-        node.transport.add_peer(0xB2, [site.url])
-        await until(lambda: len(site.heads) >= 6)
-        assert node.host.told == 1
+@async_test
+async def test_410_notifies_host_of_removal_once(tmp_path: Path) -> None:
+    async with run_scripted_server(
+        *[make_error_response("410 Gone", "removed member")] * 100
+    ) as server:
+        node = TransportNode(0xA1, tmp_path)
+        node.transport.add_peer(0xB2, [server.url])
+        await poll_until(lambda: len(server.request_headers) >= 6)
+        assert node.host.removal_notices == 1
         await node.close()
 
 
-@story
-async def test_members_of_different_clusters_do_not_speak(tmp_path: Path) -> None:
+@async_test
+async def test_members_of_different_clusters_reject_each_other(tmp_path: Path) -> None:
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
     async with (
-        Node(1, tmp_path / "a") as one,
-        Node(2, tmp_path / "b", cluster=CLUSTER + 1) as two,
+        TransportNode(1, tmp_path / "a") as node1,
+        TransportNode(2, tmp_path / "b", cluster=CLUSTER_ID + 1) as node2,
     ):
-        one.knows(two)
-        two.knows(one)
-        one.transport.send([one.message(two)])
-        await until(lambda: one.host.unreachable)
+        node1.add_peers(node2)
+        node2.add_peers(node1)
+        node1.transport.send([node1.make_message(node2)])
+        await poll_until(lambda: node1.host.unreachable)
         text = "request sent was ignored by remote peer due to cluster ID mismatch"
-        await until(lambda: text in one.log.texts() and text in two.log.texts())
-        assert "request cluster ID mismatch" in two.log.texts()
-        assert "request sent was ignored due to cluster ID mismatch" in one.log.texts()
-        assert two.host.got == []
+        await poll_until(
+            lambda: text in node1.log.get_messages() and text in node2.log.get_messages()
+        )
+        assert "request cluster ID mismatch" in node2.log.get_messages()
+        assert "request sent was ignored due to cluster ID mismatch" in node1.log.get_messages()
+        assert node2.host.received == []
 
 
 @pytest.mark.parametrize(
-    ("status", "text", "told"),
+    ("status", "text", "removal_notices"),
     [
         (403, '{"message":"cannot process message from removed member"}', 1),
         (403, '{"message":"cannot process message to mismatch member"}', 0),
         (500, "error processing raft message", 0),
     ],
 )
-@story
-async def test_what_an_answer_to_a_message_means(
-    tmp_path: Path, status: int, text: str, told: int
+@async_test
+async def test_failed_post_reports_unreachable_peer_and_detects_removal(
+    tmp_path: Path, status: int, text: str, removal_notices: int
 ) -> None:
-    node = Node(1, tmp_path)
-    other = Node(2, tmp_path)
-    asked: list[tuple[str, str]] = []
+    node = TransportNode(1, tmp_path)
+    other = TransportNode(2, tmp_path)
+    requests: list[tuple[str, str]] = []
 
-    async def request(method: str, url: str, path: str, **_: Any) -> HttpReply:
-        asked.append((method, path))
-        return HttpReply(status, {}, text.encode() + b"\n")
+    async def fake_request(method: str, url: str, path: str, **_: Any) -> ClientResponse:
+        requests.append((method, path))
+        return ClientResponse(status, {}, text.encode() + b"\n")
 
-    node.http.request = request
+    node.http.request = fake_request
     node.transport.add_remote(other.id, [other.url])
-    node.transport.send([node.message(other)])
-    await until(lambda: node.host.unreachable == [2])
-    assert asked == [("POST", "/raft")]
-    assert node.host.told == told
-    failed = node.telemetry.peer.sent_failures.with_labels("2")
-    assert failed.value == 1
+    node.transport.send([node.make_message(other)])
+    await poll_until(lambda: node.host.unreachable == [2])
+    assert requests == [("POST", "/raft")]
+    assert node.host.removal_notices == removal_notices
+    failures = node.telemetry.peer.sent_failures.with_labels("2")
+    assert failures.value == 1
     await other.close()
     await node.close()
 
 
 @pytest.mark.parametrize(
-    ("one", "other", "is_accepted"),
+    ("first", "second", "is_accepted"),
     [
         pytest.param(HistoryID(7, 1), HistoryID(), True, id="etcd, or joining"),
         pytest.param(HistoryID(7, 50), HistoryID(0, 50), True, id="restored, and late"),
@@ -369,8 +497,15 @@ async def test_what_an_answer_to_a_message_means(
         pytest.param(HistoryID(7, 50), HistoryID(0, 1), False, id="started empty"),
     ],
 )
-def test_histories_are_compared(one: HistoryID, other: HistoryID, is_accepted: bool) -> None:
-    pair = US._replace(history=lambda: one), US._replace(history=lambda: other)
+def test_peer_with_conflicting_history_id_is_rejected(
+    first: HistoryID, second: HistoryID, is_accepted: bool
+) -> None:
+    pair = (
+        LOCAL_IDENTITY._replace(history=lambda: first),
+        LOCAL_IDENTITY._replace(history=lambda: second),
+    )
     for receiver, sender in (pair, pair[::-1]):
-        refusal = check_compatibility(receiver, lower(sender.request_headers()))
-        assert (refusal is None) is is_accepted
+        rejection = check_compatibility(
+            receiver, lowercase_header_names(sender.build_request_headers())
+        )
+        assert (rejection is None) is is_accepted

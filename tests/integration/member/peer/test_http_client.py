@@ -10,210 +10,238 @@ from typing import Any
 
 import pytest
 
-from kvorum.member.peer.errors import HttpClientError, ReplyTooLarge
-from kvorum.member.peer.http_client import HttpClient, HttpReply
-from kvorum.member.peer.http_connection import MAX_HEAD
-from tests.harness.loops import run, story, until
-from tests.integration.member.peer.peersite import RawServer, raw_server, serving
+from kvorum.member.peer.errors import HttpClientError, ResponseTooLargeError
+from kvorum.member.peer.http_client import ClientResponse, HttpClient
+from kvorum.member.peer.http_connection import MAX_HEADER_BYTES
+from tests.harness.loops import async_test, poll_until, run_async
+from tests.integration.member.peer.peersite import (
+    ScriptedHttpServer,
+    run_scripted_server,
+    run_tcp_server,
+)
 
-OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
-CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nX-A: 1\r\nx-a: 2\r\n\r\n"
-ENDLESS = b"HTTP/1.1 200 OK\r\n\r\n"
+OK_RESPONSE = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
+CHUNKED_HEADERS = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nX-A: 1\r\nx-a: 2\r\n\r\n"
+HEADERS_WITHOUT_LENGTH = b"HTTP/1.1 200 OK\r\n\r\n"
 
 
 @asynccontextmanager
-async def client(**options: Any) -> AsyncIterator[HttpClient]:
-    made = HttpClient(**options)
+async def open_client(**options: Any) -> AsyncIterator[HttpClient]:
+    client = HttpClient(**options)
     try:
-        yield made
+        yield client
     finally:
-        await made.close()
+        await client.close()
 
 
-async def ask(site: RawServer, http: HttpClient, **options: Any) -> HttpReply:
-    return await http.request("GET", site.url, "/x?y=1", timeout=5.0, **options)
+async def send_get(server: ScriptedHttpServer, http: HttpClient, **options: Any) -> ClientResponse:
+    return await http.request("GET", server.url, "/x?y=1", timeout=5.0, **options)
 
 
-def get(*replies: Any, **options: Any) -> HttpReply:
+def fetch_scripted_response(*responses: Any, **options: Any) -> ClientResponse:
     """One request, answered with the given bytes."""
 
-    async def work() -> HttpReply:
-        async with raw_server(*replies) as site, client() as http:
-            return await ask(site, http, **options)
+    async def send_request() -> ClientResponse:
+        async with run_scripted_server(*responses) as server, open_client() as http:
+            return await send_get(server, http, **options)
 
-    return run(work())
-
-
-def test_a_reply_comes_whole_with_its_headers() -> None:
-    reply = get(CHUNKED + b"3\r\nabc\r\n2\r\nde\r\n0\r\nTrailer: 1\r\n\r\n")
-    assert reply.status == 200
-    assert reply.headers == {"transfer-encoding": "chunked", "x-a": "1, 2"}
-    assert reply.body == b"abcde"
+    return run_async(send_request())
 
 
-def test_a_reply_without_length_ends_with_its_connection() -> None:
-    assert get(ENDLESS + b"all of it" + RawServer.CLOSE).body == b"all of it"
+def test_chunked_response_is_reassembled_with_headers() -> None:
+    response = fetch_scripted_response(
+        CHUNKED_HEADERS + b"3\r\nabc\r\n2\r\nde\r\n0\r\nTrailer: 1\r\n\r\n"
+    )
+    assert response.status == 200
+    assert response.headers == {"transfer-encoding": "chunked", "x-a": "1, 2"}
+    assert response.body == b"abcde"
+
+
+def test_response_without_length_ends_when_connection_closes() -> None:
+    assert (
+        fetch_scripted_response(
+            HEADERS_WITHOUT_LENGTH + b"all of it" + ScriptedHttpServer.CLOSE
+        ).body
+        == b"all of it"
+    )
 
 
 @pytest.mark.parametrize(
-    ("reply", "error"),
+    ("response", "error"),
     [
         (b"junk that is no HTTP at all\r\n\r\n", HttpClientError),
-        (CHUNKED + b"zz\r\n", HttpClientError),
+        (CHUNKED_HEADERS + b"zz\r\n", HttpClientError),
         (b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: x\r\nConnection: Upgrade\r\n\r\n", OSError),
-        (b"HTTP/1.1 200 OK\r\nX: " + b"a" * (2 * MAX_HEAD), HttpClientError),
-        (b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nab" + RawServer.CLOSE, ConnectionError),
-        (CHUNKED + b"5\r\nab" + RawServer.CLOSE, ConnectionError),
-        (b"HTTP/1.1 2" + RawServer.CLOSE, ConnectionError),
+        (b"HTTP/1.1 200 OK\r\nX: " + b"a" * (2 * MAX_HEADER_BYTES), HttpClientError),
+        (
+            b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nab" + ScriptedHttpServer.CLOSE,
+            ConnectionError,
+        ),
+        (CHUNKED_HEADERS + b"5\r\nab" + ScriptedHttpServer.CLOSE, ConnectionError),
+        (b"HTTP/1.1 2" + ScriptedHttpServer.CLOSE, ConnectionError),
         (None, ConnectionError),
     ],
     ids=["junk", "chunk size", "upgrade", "large head", "short", "cut chunk", "cut head", "none"],
 )
-def test_a_bad_reply_is_an_error_of_the_other_side(reply: Any, error: type[Exception]) -> None:
+def test_malformed_or_truncated_response_raises_error(
+    response: Any, error: type[Exception]
+) -> None:
     with pytest.raises(error):
-        get(reply)
+        fetch_scripted_response(response)
 
 
-def test_a_reply_that_is_too_large_is_not_held() -> None:
-    with pytest.raises(ReplyTooLarge):
-        get(b"HTTP/1.1 200 OK\r\nContent-Length: 9000\r\n\r\n" + b"a" * 9000, max_body=100)
+def test_oversized_response_is_rejected() -> None:
+    with pytest.raises(ResponseTooLargeError):
+        fetch_scripted_response(
+            b"HTTP/1.1 200 OK\r\nContent-Length: 9000\r\n\r\n" + b"a" * 9000, max_body=100
+        )
 
 
-@story
-async def test_a_silent_server_times_out_and_its_connection_is_closed() -> None:
-    async with raw_server(...) as site, client() as http:
+@async_test
+async def test_timeout_closes_connection_to_unresponsive_server() -> None:
+    async with run_scripted_server(...) as server, open_client() as http:
         with pytest.raises(TimeoutError):
-            await http.request("GET", site.url, "/", timeout=0.05)
-        await until(lambda: site.open == 0)
+            await http.request("GET", server.url, "/", timeout=0.05)
+        await poll_until(lambda: server.open_connections == 0)
 
 
-@story
-async def test_nobody_listens() -> None:
-    async with raw_server() as site:
+@async_test
+async def test_closed_port_raises_connection_refused() -> None:
+    async with run_scripted_server() as server:
         pass
-    async with client() as http:
+    async with open_client() as http:
         with pytest.raises(ConnectionRefusedError):
-            await ask(site, http)
+            await send_get(server, http)
 
 
-@story
-async def test_connections_are_used_again() -> None:
-    async with raw_server(*[OK] * 4) as site, client() as http:
+@async_test
+async def test_connections_are_reused() -> None:
+    async with run_scripted_server(*[OK_RESPONSE] * 4) as server, open_client() as http:
         for _ in range(4):
-            assert (await ask(site, http)).body == b"ok"
-        assert site.connections == 1
-        assert site.heads[0].startswith(b"GET /x?y=1 HTTP/1.1\r\nHost: 127.0.0.1:")
+            assert (await send_get(server, http)).body == b"ok"
+        assert server.connections == 1
+        assert server.request_headers[0].startswith(b"GET /x?y=1 HTTP/1.1\r\nHost: 127.0.0.1:")
 
 
-@story
-async def test_idle_connections_are_closed_in_time() -> None:
-    async with raw_server(OK, OK) as site, client(idle_timeout=0.02) as http:
-        await ask(site, http)
-        await until(lambda: site.open == 0)
-        await ask(site, http)
-        assert site.connections == 2
+@async_test
+async def test_idle_connections_are_closed_after_timeout() -> None:
+    async with (
+        run_scripted_server(OK_RESPONSE, OK_RESPONSE) as server,
+        open_client(idle_timeout=0.02) as http,
+    ):
+        await send_get(server, http)
+        await poll_until(lambda: server.open_connections == 0)
+        await send_get(server, http)
+        assert server.connections == 2
 
 
-@story
-async def test_a_read_is_sent_again_if_the_kept_connection_is_gone() -> None:
-    async with raw_server(OK, None, OK) as site, client() as http:
-        await ask(site, http)
-        assert (await ask(site, http)).body == b"ok"
-        assert site.connections == 2
+@async_test
+async def test_get_is_retried_if_pooled_connection_was_closed() -> None:
+    async with run_scripted_server(OK_RESPONSE, None, OK_RESPONSE) as server, open_client() as http:
+        await send_get(server, http)
+        assert (await send_get(server, http)).body == b"ok"
+        assert server.connections == 2
 
 
-@story
-async def test_a_change_is_never_sent_twice() -> None:
-    async with raw_server(OK, None, OK) as site, client() as http:
-        await ask(site, http)
+@async_test
+async def test_post_is_never_retried() -> None:
+    async with run_scripted_server(OK_RESPONSE, None, OK_RESPONSE) as server, open_client() as http:
+        await send_get(server, http)
         with pytest.raises(ConnectionError):
-            await http.request("POST", site.url, "/", body=b"once", timeout=5.0)
-        assert site.bodies == [b"", b"once"]
+            await http.request("POST", server.url, "/", body=b"once", timeout=5.0)
+        assert server.request_bodies == [b"", b"once"]
 
 
-@story
-async def test_an_answer_before_the_end_of_the_request_stops_it() -> None:
+@async_test
+async def test_early_response_stops_upload() -> None:
     """As a peer does that refuses a snapshot by its first bytes."""
     sent = 0
 
-    async def endless() -> AsyncIterator[bytes]:
+    async def generate_endless_body() -> AsyncIterator[bytes]:
         nonlocal sent
         while True:
             sent += 1
             yield b"x" * 65536
 
-    async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def reject_request(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 412 Precondition Failed\r\nContent-Length: 2\r\n\r\nno")
         await writer.drain()
 
-    async with serving(refuse) as url, client() as http:
-        reply = await http.request("POST", url, "/", body=endless(), timeout=5.0)
-        assert (reply.status, reply.body) == (412, b"no")
-        stopped = sent
+    async with run_tcp_server(reject_request) as url, open_client() as http:
+        response = await http.request("POST", url, "/", body=generate_endless_body(), timeout=5.0)
+        assert (response.status, response.body) == (412, b"no")
+        sent_before = sent
         await asyncio.sleep(0)
-        assert sent == stopped
+        assert sent == sent_before
 
 
-@story
-async def test_a_body_waits_for_a_slow_reader() -> None:
+@async_test
+async def test_slow_reader_applies_backpressure_to_upload() -> None:
     sent = 0
 
-    async def pieces() -> AsyncIterator[bytes]:
+    async def generate_body() -> AsyncIterator[bytes]:
         nonlocal sent
         for _ in range(400):
             sent += 65536
             yield b"x" * 65536
 
     released = asyncio.Event()
-    taken = 0
+    reads = 0
 
-    async def slow(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        nonlocal taken
+    async def read_after_release(
+        reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        nonlocal reads
         await released.wait()
         while not (await reader.read(65536)).endswith(b"0\r\n\r\n"):
-            taken += 1
-        writer.write(OK)
+            reads += 1
+        writer.write(OK_RESPONSE)
 
-    async with serving(slow) as url, client() as http:
-        asked = asyncio.ensure_future(http.request("POST", url, "/", body=pieces(), timeout=20.0))
+    async with run_tcp_server(read_after_release) as url, open_client() as http:
+        request = asyncio.ensure_future(
+            http.request("POST", url, "/", body=generate_body(), timeout=20.0)
+        )
         before = -1
         while before != sent or not sent:  # as long as it goes on by itself
             before = sent
             await asyncio.sleep(0.05)
         assert sent < 15_000_000, "sockets and buffers hold a few MB, not all"
         released.set()
-        assert (await asked).status == 200
+        assert (await request).status == 200
         assert sent == 400 * 65536
 
 
-@story
-async def test_connections_to_one_server_are_bounded() -> None:
-    async with raw_server(*[OK] * 20) as site, client(max_connections=2) as http:
-        replies = await asyncio.gather(*(ask(site, http) for _ in range(20)))
-        assert all(reply.body == b"ok" for reply in replies)
-        assert site.connections <= 2
+@async_test
+async def test_connections_per_server_are_limited() -> None:
+    async with (
+        run_scripted_server(*[OK_RESPONSE] * 20) as server,
+        open_client(max_connections=2) as http,
+    ):
+        responses = await asyncio.gather(*(send_get(server, http) for _ in range(20)))
+        assert all(response.body == b"ok" for response in responses)
+        assert server.connections <= 2
 
 
-@story
-async def test_close_ends_what_is_under_way() -> None:
-    async with raw_server(...) as site, client() as http:
-        asked = asyncio.ensure_future(ask(site, http))
-        await until(lambda: site.heads)
+@async_test
+async def test_close_aborts_pending_requests() -> None:
+    async with run_scripted_server(...) as server, open_client() as http:
+        request = asyncio.ensure_future(send_get(server, http))
+        await poll_until(lambda: server.request_headers)
         await http.close()
         with pytest.raises(OSError, match="closed"):
-            await asked
+            await request
         with pytest.raises(ConnectionAbortedError):
-            await ask(site, http)
+            await send_get(server, http)
 
 
-@story
-async def test_unix_sockets(tmp_path: Path) -> None:
-    site = RawServer(OK)
-    server = await asyncio.start_unix_server(site.serve, tmp_path / "s")
-    async with client() as http:
-        reply = await http.request("GET", f"unix://{tmp_path}/s", "/", timeout=5.0)
-        assert reply.body == b"ok"
+@async_test
+async def test_client_connects_over_unix_socket(tmp_path: Path) -> None:
+    scripted = ScriptedHttpServer(OK_RESPONSE)
+    server = await asyncio.start_unix_server(scripted.handle_connection, tmp_path / "s")
+    async with open_client() as http:
+        response = await http.request("GET", f"unix://{tmp_path}/s", "/", timeout=5.0)
+        assert response.body == b"ok"
     server.close()
 
 
@@ -227,18 +255,18 @@ async def test_unix_sockets(tmp_path: Path) -> None:
         ("http://127.0.0.1:1", "/", {"X": "a\nb"}),
     ],
 )
-@story
-async def test_what_cannot_be_asked_is_refused(
+@async_test
+async def test_invalid_url_path_or_header_is_rejected(
     url: str, path: str, headers: dict[str, str]
 ) -> None:
-    async with client() as http:
+    async with open_client() as http:
         with pytest.raises(ValueError, match=r".+"):
             await http.request("GET", url, path, headers=headers, timeout=1.0)
 
 
 @pytest.mark.slow
-@story
-async def test_https_and_a_server_without() -> None:
-    async with raw_server(OK) as site, client() as http:
+@async_test
+async def test_https_request_to_plaintext_server_fails() -> None:
+    async with run_scripted_server(OK_RESPONSE) as server, open_client() as http:
         with pytest.raises(OSError):  # noqa: PT011 - whatever OpenSSL says of plain text
-            await http.request("GET", site.url.replace("http", "https"), "/", timeout=5.0)
+            await http.request("GET", server.url.replace("http", "https"), "/", timeout=5.0)

@@ -11,32 +11,39 @@ from hypothesis import strategies as st
 
 from kvorum.member.peer import message_codec, msgapp_codec
 from kvorum.member.peer.framing import FrameDecoder
-from kvorum.member.peer.message_codec import MessageDecoder, MessageEncoder, encode_framed
-from kvorum.member.peer.msgapp_codec import MAX_ENTRIES, MsgAppDecoder, MsgAppEncoder, Runs
+from kvorum.member.peer.message_codec import MessageDecoder, MessageEncoder, encode_framed_message
+from kvorum.member.peer.msgapp_codec import (
+    MAX_ENTRIES,
+    EncodedEntriesCache,
+    MsgAppDecoder,
+    MsgAppEncoder,
+)
 from kvorum.member.raft import codec
 from kvorum.member.raft.errors import DecodeError
 from kvorum.member.raft.types import Entry, EntryType, Message, MsgType
 
-LOCAL, SENDER = 0x8E9E05C52164694D, 0x1A2B3C
+LOCAL_ID, SENDER_ID = 0x8E9E05C52164694D, 0x1A2B3C
 
 uints = st.integers(0, (1 << 64) - 1) | st.integers(0, 300)
 payloads = st.binary(max_size=40) | st.integers(100, 17000).map(lambda size: b"x" * size)
 
 
 @st.composite
-def appends(draw: Any) -> list[Message]:
+def draw_append_sequence(draw: Any) -> list[Message]:
     """Appends as a leader makes them: mostly one after the other, now and then back or on."""
-    term, index, made = draw(st.integers(1, 3)), draw(st.integers(0, 1 << 20)), []
+    term, index, sequence = draw(st.integers(1, 3)), draw(st.integers(0, 1 << 20)), []
     for _ in range(draw(st.integers(0, 6))):
         log_term = draw(st.sampled_from([term, term, term, max(1, term - 1)]))
         kinds = st.sampled_from([EntryType.NORMAL] * 4 + [EntryType.CONF_CHANGE])
         data = draw(st.lists(st.tuples(kinds, payloads), max_size=4))
-        entries = [Entry(term, index + n, kind, one) for n, (kind, one) in enumerate(data, 1)]
-        made.append(
+        entries = [
+            Entry(term, index + n, kind, payload) for n, (kind, payload) in enumerate(data, 1)
+        ]
+        sequence.append(
             Message(
                 MsgType.APP,
-                LOCAL,
-                SENDER,
+                LOCAL_ID,
+                SENDER_ID,
                 term,
                 log_term=log_term,
                 index=index,
@@ -51,7 +58,7 @@ def appends(draw: Any) -> list[Message]:
             index = draw(st.integers(0, index))
         else:
             term += 1
-    return made
+    return sequence
 
 
 messages = st.builds(
@@ -69,7 +76,7 @@ messages = st.builds(
 )
 
 
-def encoded(encoder: MessageEncoder | MsgAppEncoder, sent: list[Message]) -> bytes:
+def encode_messages(encoder: MessageEncoder | MsgAppEncoder, sent: list[Message]) -> bytes:
     out: list[bytes] = []
     size = sum(encoder.encode(message, out) for message in sent)
     data = b"".join(out)
@@ -77,18 +84,18 @@ def encoded(encoder: MessageEncoder | MsgAppEncoder, sent: list[Message]) -> byt
     return data
 
 
-def fed(decoder: FrameDecoder, raw: bytes, cuts: list[int]) -> list[Message]:
-    found: list[Message] = []
-    for at, end in zip([0, *cuts], [*cuts, len(raw)], strict=True):
-        found += decoder.feed(raw[at:end])
-    return found
+def decode_in_chunks(decoder: FrameDecoder, raw: bytes, offsets: list[int]) -> list[Message]:
+    decoded: list[Message] = []
+    for offset, end in zip([0, *offsets], [*offsets, len(raw)], strict=True):
+        decoded += decoder.feed(raw[offset:end])
+    return decoded
 
 
-def cuts_of(data: st.DataObject, raw: bytes) -> list[int]:
+def draw_split_offsets(data: st.DataObject, raw: bytes) -> list[int]:
     return sorted(data.draw(st.lists(st.integers(0, len(raw)), max_size=8)))
 
 
-def with_heartbeats(parts: list[bytes], heartbeat: bytes, data: st.DataObject) -> bytes:
+def interleave_heartbeats(parts: list[bytes], heartbeat: bytes, data: st.DataObject) -> bytes:
     return b"".join(part + heartbeat * data.draw(st.integers(0, 2)) for part in [b"", *parts])
 
 
@@ -96,37 +103,39 @@ def with_heartbeats(parts: list[bytes], heartbeat: bytes, data: st.DataObject) -
 
 
 @given(st.lists(messages, max_size=5), st.data())
-def test_messages_in_any_pieces(sent: list[Message], data: st.DataObject) -> None:
-    parts = [encoded(MessageEncoder(), [message]) for message in sent]
-    raw = with_heartbeats(parts, message_codec.LINK_HEARTBEAT, data)
-    assert fed(MessageDecoder(), raw, cuts_of(data, raw)) == sent
+def test_messages_round_trip_with_any_chunking(sent: list[Message], data: st.DataObject) -> None:
+    parts = [encode_messages(MessageEncoder(), [message]) for message in sent]
+    raw = interleave_heartbeats(parts, message_codec.LINK_HEARTBEAT, data)
+    assert decode_in_chunks(MessageDecoder(), raw, draw_split_offsets(data, raw)) == sent
 
 
-@given(appends(), st.data())
-def test_appends_in_any_pieces(sent: list[Message], data: st.DataObject) -> None:
-    encoder = MsgAppEncoder(Runs())
-    parts = [encoded(encoder, [message]) for message in sent]
-    raw = with_heartbeats(parts, msgapp_codec.LINK_HEARTBEAT, data)
-    decoder = MsgAppDecoder(LOCAL, SENDER)
-    assert fed(decoder, raw, cuts_of(data, raw)) == sent
+@given(draw_append_sequence(), st.data())
+def test_appends_round_trip_with_any_chunking(sent: list[Message], data: st.DataObject) -> None:
+    encoder = MsgAppEncoder(EncodedEntriesCache())
+    parts = [encode_messages(encoder, [message]) for message in sent]
+    raw = interleave_heartbeats(parts, msgapp_codec.LINK_HEARTBEAT, data)
+    decoder = MsgAppDecoder(LOCAL_ID, SENDER_ID)
+    assert decode_in_chunks(decoder, raw, draw_split_offsets(data, raw)) == sent
 
 
-@given(appends())
-def test_runs_are_shared_between_followers(sent: list[Message]) -> None:
-    runs = Runs()
-    one, two = MsgAppEncoder(runs), MsgAppEncoder(runs)
+@given(draw_append_sequence())
+def test_shared_entry_cache_does_not_change_encoding(sent: list[Message]) -> None:
+    runs = EncodedEntriesCache()
+    first, second = MsgAppEncoder(runs), MsgAppEncoder(runs)
     for message in sent:
-        assert encoded(one, [message]) == encoded(two, [message])
-    runs.forget()
-    assert encoded(MsgAppEncoder(Runs()), sent) == encoded(MsgAppEncoder(runs), sent)
+        assert encode_messages(first, [message]) == encode_messages(second, [message])
+    runs.clear()
+    assert encode_messages(MsgAppEncoder(EncodedEntriesCache()), sent) == encode_messages(
+        MsgAppEncoder(runs), sent
+    )
 
 
-def append(index: int, *data: bytes, term: int = 1, commit: int = 0) -> Message:
-    entries = [Entry(term, index + n, data=one) for n, one in enumerate(data, 1)]
+def make_append(index: int, *data: bytes, term: int = 1, commit: int = 0) -> Message:
+    entries = [Entry(term, index + n, data=payload) for n, payload in enumerate(data, 1)]
     return Message(
         MsgType.APP,
-        LOCAL,
-        SENDER,
+        LOCAL_ID,
+        SENDER_ID,
         term,
         log_term=term,
         index=index,
@@ -136,118 +145,145 @@ def append(index: int, *data: bytes, term: int = 1, commit: int = 0) -> Message:
 
 
 @pytest.mark.interpreted_only
-def test_a_run_is_encoded_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_entries_are_encoded_once_for_all_followers(monkeypatch: pytest.MonkeyPatch) -> None:
     count = 0
     encode = codec.encode_entry
 
-    def counting(entry: Entry) -> bytes:
+    def encode_and_count(entry: Entry) -> bytes:
         nonlocal count
         count += 1
         return encode(entry)
 
-    first, second = append(5, b"a", b"b"), append(5)
+    first, second = make_append(5, b"a", b"b"), make_append(5)
     second.entries = list(first.entries)
-    start = append(5)
-    encoders = [MsgAppEncoder(runs := Runs()), MsgAppEncoder(runs)]
+    start = make_append(5)
+    encoders = [MsgAppEncoder(runs := EncodedEntriesCache()), MsgAppEncoder(runs)]
     for encoder in encoders:
-        encoded(encoder, [start])
-    monkeypatch.setattr(codec, "encode_entry", counting)
-    assert encoded(encoders[0], [first]) == encoded(encoders[1], [second])
+        encode_messages(encoder, [start])
+    monkeypatch.setattr(codec, "encode_entry", encode_and_count)
+    assert encode_messages(encoders[0], [first]) == encode_messages(encoders[1], [second])
     assert count == 2
 
 
 # --- the bytes
 
 
-def test_what_is_told_from_the_append_before_is_left_out() -> None:
+def test_consecutive_append_uses_compact_encoding() -> None:
     """The example of the layout, byte for byte."""
-    encoder = MsgAppEncoder(Runs())
-    first, second, third = append(0, b"x"), append(1, b"y", b"z", commit=1), append(3, commit=3)
-    number = lambda value: value.to_bytes(8, "big")  # noqa: E731
-    full = codec.encode_message(first)
-    assert encoded(encoder, [first]) == b"\x02" + number(len(full)) + full
-    y, z = (codec.encode_entry(entry) for entry in second.entries)
-    assert encoded(encoder, [second]) == b"".join(
-        (b"\x01", number(2), number(len(y)), y, number(len(z)), z, number(1))
+    encoder = MsgAppEncoder(EncodedEntriesCache())
+    first, second, third = (
+        make_append(0, b"x"),
+        make_append(1, b"y", b"z", commit=1),
+        make_append(3, commit=3),
     )
-    assert encoded(encoder, [third]) == b"\x01" + number(0) + number(3)
+    encode_uint64 = lambda value: value.to_bytes(8, "big")  # noqa: E731
+    full = codec.encode_message(first)
+    assert encode_messages(encoder, [first]) == b"\x02" + encode_uint64(len(full)) + full
+    y, z = (codec.encode_entry(entry) for entry in second.entries)
+    assert encode_messages(encoder, [second]) == b"".join(
+        (
+            b"\x01",
+            encode_uint64(2),
+            encode_uint64(len(y)),
+            y,
+            encode_uint64(len(z)),
+            z,
+            encode_uint64(1),
+        )
+    )
+    assert encode_messages(encoder, [third]) == b"\x01" + encode_uint64(0) + encode_uint64(3)
 
 
 @pytest.mark.parametrize(
-    "jump",
+    "message",
     [
-        append(4, b"x"),
-        append(2, b"x", term=2),
-        Message(MsgType.APP, LOCAL, SENDER, 2, log_term=1, index=2, entries=[Entry(2, 3)]),
+        make_append(4, b"x"),
+        make_append(2, b"x", term=2),
+        Message(MsgType.APP, LOCAL_ID, SENDER_ID, 2, log_term=1, index=2, entries=[Entry(2, 3)]),
     ],
     ids=["another place", "another term", "across terms"],
 )
-def test_anything_else_is_sent_in_full(jump: Message) -> None:
-    encoder = MsgAppEncoder(Runs())
-    encoded(encoder, [append(0, b"a", b"b")])
-    assert encoded(encoder, [jump])[:1] == b"\x02"
-    end = jump.entries[-1]
-    assert encoded(encoder, [append(end.index, b"y", term=jump.term)])[:1] == b"\x01"
+def test_non_consecutive_append_is_encoded_in_full(message: Message) -> None:
+    encoder = MsgAppEncoder(EncodedEntriesCache())
+    encode_messages(encoder, [make_append(0, b"a", b"b")])
+    assert encode_messages(encoder, [message])[:1] == b"\x02"
+    last_entry = message.entries[-1]
+    assert (
+        encode_messages(encoder, [make_append(last_entry.index, b"y", term=message.term)])[:1]
+        == b"\x01"
+    )
 
 
-def test_heartbeats_of_real_releases() -> None:
+def test_etcd_35_link_heartbeat_is_skipped() -> None:
     """etcd 3.5 writes every field of its link heartbeat, and an empty snapshot."""
-    old = bytes.fromhex("0808100018002000280030004000 4a06 12040a0010001800 50005800")
-    raw = len(old).to_bytes(8, "big") + old
+    old_heartbeat = bytes.fromhex("0808100018002000280030004000 4a06 12040a0010001800 50005800")
+    raw = len(old_heartbeat).to_bytes(8, "big") + old_heartbeat
     assert MessageDecoder().feed(raw + message_codec.LINK_HEARTBEAT) == []
-    beat = Message(MsgType.HEARTBEAT, LOCAL, SENDER, 3, commit=9, context=b"\1\0\0\0\0\0\0\0")
-    assert MessageDecoder().feed(raw + encode_framed(beat)) == [beat]
+    heartbeat = Message(
+        MsgType.HEARTBEAT, LOCAL_ID, SENDER_ID, 3, commit=9, context=b"\1\0\0\0\0\0\0\0"
+    )
+    assert MessageDecoder().feed(raw + encode_framed_message(heartbeat)) == [heartbeat]
 
 
 # --- what nobody sends
 
 
-def number(value: int) -> bytes:
+def encode_uint64(value: int) -> bytes:
     return value.to_bytes(8, "big")
 
 
 @pytest.mark.parametrize(
-    ("decoder", "raw", "complaint"),
+    ("decoder", "raw", "error"),
     [
-        (MessageDecoder(), number(1 << 40), "announces"),
-        (MessageDecoder(limit=10), number(11), "11 bytes, but the limit is 10"),
-        (MessageDecoder(), number(2) + b"\xff\xff", "bad varint"),
+        (MessageDecoder(), encode_uint64(1 << 40), "announces"),
+        (MessageDecoder(limit=10), encode_uint64(11), "11 bytes, but the limit is 10"),
+        (MessageDecoder(), encode_uint64(2) + b"\xff\xff", "bad varint"),
         (MsgAppDecoder(1, 2), b"\x03", "unknown frame type 3"),
-        (MsgAppDecoder(1, 2), b"\x07" + number(5), "unknown frame type 7"),
-        (MsgAppDecoder(1, 2), b"\x02" + number(1 << 40), "announces"),
-        (MsgAppDecoder(1, 2), b"\x01" + number(MAX_ENTRIES + 1), "an append has"),
-        (MsgAppDecoder(1, 2), b"\x01" + number((1 << 64) - 1), "an append has"),
-        (MsgAppDecoder(1, 2), b"\x01" + number(1) + number(1 << 63), "announces"),
-        (MsgAppDecoder(1, 2), b"\x01" + number(1) + number(1) + b"\x10", "bad varint"),
-        (MsgAppDecoder(1, 2), b"\x02" + number(2) + b"\x08\x08", "MsgHeartbeat on the msgapp"),
+        (MsgAppDecoder(1, 2), b"\x07" + encode_uint64(5), "unknown frame type 7"),
+        (MsgAppDecoder(1, 2), b"\x02" + encode_uint64(1 << 40), "announces"),
+        (MsgAppDecoder(1, 2), b"\x01" + encode_uint64(MAX_ENTRIES + 1), "an append has"),
+        (MsgAppDecoder(1, 2), b"\x01" + encode_uint64((1 << 64) - 1), "an append has"),
+        (MsgAppDecoder(1, 2), b"\x01" + encode_uint64(1) + encode_uint64(1 << 63), "announces"),
+        (
+            MsgAppDecoder(1, 2),
+            b"\x01" + encode_uint64(1) + encode_uint64(1) + b"\x10",
+            "bad varint",
+        ),
+        (
+            MsgAppDecoder(1, 2),
+            b"\x02" + encode_uint64(2) + b"\x08\x08",
+            "MsgHeartbeat on the msgapp",
+        ),
         (
             MsgAppDecoder(1, 2, limit=10),
-            b"\x01" + number(3) + (number(4) + b"\x10\1\x18\1") * 3,
+            b"\x01" + encode_uint64(3) + (encode_uint64(4) + b"\x10\1\x18\1") * 3,
             "4 bytes, but the limit is 2",
         ),
     ],
 )
-def test_what_is_wrong_is_said(decoder: FrameDecoder, raw: bytes, complaint: str) -> None:
-    with pytest.raises(DecodeError, match=complaint):
+def test_malformed_frame_raises_descriptive_error(
+    decoder: FrameDecoder, raw: bytes, error: str
+) -> None:
+    with pytest.raises(DecodeError, match=error):
         decoder.feed(raw)
 
 
 @given(st.booleans(), st.binary(max_size=100))
-def test_junk_is_refused_or_waits(plain: bool, junk: bytes) -> None:
-    decoder = MessageDecoder(1000) if plain else MsgAppDecoder(1, 2, 1000)
+def test_random_bytes_are_rejected_or_buffered(is_message_stream: bool, junk: bytes) -> None:
+    decoder = MessageDecoder(1000) if is_message_stream else MsgAppDecoder(1, 2, 1000)
     with suppress(DecodeError):
         decoder.feed(junk)
 
 
-def test_a_large_message_in_small_pieces_is_not_copied_again_and_again() -> None:
+def test_large_message_in_small_chunks_is_not_copied_repeatedly() -> None:
     """Each piece is kept until all are here: the work is that of one copy, not of thousands."""
-    big = Message(MsgType.PROP, LOCAL, SENDER, entries=[Entry(data=b"x" * (1 << 22))])
-    raw = encode_framed(big)
+    big = Message(MsgType.PROP, LOCAL_ID, SENDER_ID, entries=[Entry(data=b"x" * (1 << 22))])
+    raw = encode_framed_message(big)
     decoder = MessageDecoder()
-    joined = 0
-    for at in range(0, len(raw), 1000):
-        held = len(decoder._parts)
-        found = decoder.feed(raw[at : at + 1000])
-        joined += len(decoder._parts) <= held
-    assert found == [big]
-    assert joined <= 3
+    joins = 0
+    for offset in range(0, len(raw), 1000):
+        buffered = len(decoder._chunks)
+        decoded = decoder.feed(raw[offset : offset + 1000])
+        joins += len(decoder._chunks) <= buffered
+    assert decoded == [big]
+    assert joins <= 3

@@ -6,108 +6,110 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
-from kvorum.member.peer.http_client import HttpReply
-from kvorum.member.peer.pipeline import QUEUE, WORKERS
+from kvorum.member.peer.http_client import ClientResponse
+from kvorum.member.peer.pipeline import MAX_QUEUED_MESSAGES, MAX_WORKERS
 from kvorum.member.raft.codec import decode_message
 from kvorum.member.raft.types import Message
-from tests.harness.loops import story, until
-from tests.integration.member.peer.peerlab import Node
+from tests.harness.loops import async_test, poll_until
+from tests.integration.member.peer.peerlab import TransportNode
 
-DROPPED = "dropped internal Raft message since sending buffer is full"
+DROPPED_MESSAGE = "dropped internal Raft message since sending buffer is full"
 
 
-class Post:
+class PostInterceptor:
     """In place of the client's ``request``: keeps each until it is answered."""
 
-    def __init__(self, node: Node) -> None:
-        self.waiting: list[tuple[Message, asyncio.Future[HttpReply]]] = []
+    def __init__(self, node: TransportNode) -> None:
+        self.pending: list[tuple[Message, asyncio.Future[ClientResponse]]] = []
         self.headers: dict[str, str] = {}
         node.http.request = self
 
     async def __call__(
         self, method: str, url: str, path: str, *, body: bytes, headers: dict[str, str], **_: Any
-    ) -> HttpReply:
+    ) -> ClientResponse:
         assert (method, path) == ("POST", "/raft")
         self.headers = headers
-        future: asyncio.Future[HttpReply] = asyncio.get_running_loop().create_future()
-        self.waiting.append((decode_message(body), future))
+        future: asyncio.Future[ClientResponse] = asyncio.get_running_loop().create_future()
+        self.pending.append((decode_message(body), future))
         return await future
 
-    def answer(self, status: int = 204) -> Message:
-        message, future = self.waiting.pop(0)
-        future.set_result(HttpReply(status, {}, b""))
+    def respond(self, status: int = 204) -> Message:
+        message, future = self.pending.pop(0)
+        future.set_result(ClientResponse(status, {}, b""))
         return message
 
 
-@story
-async def test_four_at_a_time_and_64_that_wait(tmp_path: Path) -> None:
-    node, to = Node(1, tmp_path), Node(2, tmp_path)
-    post = Post(node)
-    node.transport.add_remote(2, [to.url])
-    node.transport.send([node.message(to, commit=n) for n in range(QUEUE + 10)])
-    await until(lambda: len(post.waiting) == WORKERS)
-    drops = [f for t, f in node.log.lines if t == DROPPED]
+@async_test
+async def test_pipeline_limits_concurrent_posts_and_queue_length(tmp_path: Path) -> None:
+    node, peer = TransportNode(1, tmp_path), TransportNode(2, tmp_path)
+    posts = PostInterceptor(node)
+    node.transport.add_remote(2, [peer.url])
+    node.transport.send(
+        [node.make_message(peer, commit=n) for n in range(MAX_QUEUED_MESSAGES + 10)]
+    )
+    await poll_until(lambda: len(posts.pending) == MAX_WORKERS)
+    drops = [f for t, f in node.log.lines if t == DROPPED_MESSAGE]
     assert len(drops) == 10
     assert node.telemetry.peer.sent_failures.with_labels("2").value == 10
-    node.transport.send([node.message(to, commit=100 + n) for n in range(WORKERS)])
-    seen: list[int] = []
-    while len(seen) < QUEUE + WORKERS:
-        await until(lambda: post.waiting)
-        seen.append(post.answer().commit)
-    assert sorted(seen) == [*range(QUEUE), 100, 101, 102, 103]
-    await until(lambda: not node.transport.remotes[2]._pipeline._workers)
-    assert post.headers["Content-Type"] == "application/protobuf"
-    assert post.headers["X-Server-From"] == "1"
+    node.transport.send([node.make_message(peer, commit=100 + n) for n in range(MAX_WORKERS)])
+    commits: list[int] = []
+    while len(commits) < MAX_QUEUED_MESSAGES + MAX_WORKERS:
+        await poll_until(lambda: posts.pending)
+        commits.append(posts.respond().commit)
+    assert sorted(commits) == [*range(MAX_QUEUED_MESSAGES), 100, 101, 102, 103]
+    await poll_until(lambda: not node.transport.remotes[2]._pipeline._workers)
+    assert posts.headers["Content-Type"] == "application/protobuf"
+    assert posts.headers["X-Server-From"] == "1"
     await node.close()
-    await to.close()
+    await peer.close()
 
 
-@story
-async def test_a_message_that_comes_as_all_posts_end_is_posted(tmp_path: Path) -> None:
-    node, to = Node(1, tmp_path), Node(2, tmp_path)
-    post = Post(node)
-    node.transport.add_remote(2, [to.url])
-    node.transport.send([node.message(to)] * WORKERS)
-    await until(lambda: len(post.waiting) == WORKERS)
-    for _ in range(WORKERS):
-        post.answer()
+@async_test
+async def test_message_queued_as_all_posts_finish_is_sent(tmp_path: Path) -> None:
+    node, peer = TransportNode(1, tmp_path), TransportNode(2, tmp_path)
+    posts = PostInterceptor(node)
+    node.transport.add_remote(2, [peer.url])
+    node.transport.send([node.make_message(peer)] * MAX_WORKERS)
+    await poll_until(lambda: len(posts.pending) == MAX_WORKERS)
+    for _ in range(MAX_WORKERS):
+        posts.respond()
     await asyncio.sleep(0)  # the posts have ended, and nobody has been told of it
-    node.transport.send([node.message(to, commit=7)])
-    await until(lambda: post.waiting)
-    assert post.answer().commit == 7
+    node.transport.send([node.make_message(peer, commit=7)])
+    await poll_until(lambda: posts.pending)
+    assert posts.respond().commit == 7
     await node.close()
-    await to.close()
+    await peer.close()
 
 
-@story
-async def test_a_peer_is_unreachable_if_its_messages_are_dropped(tmp_path: Path) -> None:
-    node, to = Node(1, tmp_path), Node(2, tmp_path)
-    node.transport.add_peer(2, [to.url])
-    Post(node)
-    node.transport.send([node.message(to)] * (QUEUE + 5))
+@async_test
+async def test_dropped_messages_mark_peer_unreachable(tmp_path: Path) -> None:
+    node, peer = TransportNode(1, tmp_path), TransportNode(2, tmp_path)
+    node.transport.add_peer(2, [peer.url])
+    PostInterceptor(node)
+    node.transport.send([node.make_message(peer)] * (MAX_QUEUED_MESSAGES + 5))
     assert node.host.unreachable == []  # not while the host is sending
-    await until(lambda: node.host.unreachable)
+    await poll_until(lambda: node.host.unreachable)
     assert node.host.unreachable == [2]  # once a turn, not once a message
     await node.close()
-    await to.close()
+    await peer.close()
 
 
-@story
-async def test_answers_make_a_peer_active_and_failures_inactive(tmp_path: Path) -> None:
-    node, to = Node(1, tmp_path), Node(2, tmp_path)
-    post = Post(node)
-    node.transport.add_remote(2, [to.url, "http://127.0.0.1:1"])
-    contact = node.transport.remotes[2].contact
-    node.transport.send([node.message(to)])
-    await until(lambda: post.waiting)
-    post.answer()
-    await until(lambda: contact.status.active)
-    assert contact.sent.value > 0
-    node.transport.send([node.message(to)])
-    await until(lambda: post.waiting)
-    post.answer(500)
-    await until(lambda: not contact.status.active)
+@async_test
+async def test_successful_post_activates_peer_and_failure_deactivates_it(tmp_path: Path) -> None:
+    node, peer = TransportNode(1, tmp_path), TransportNode(2, tmp_path)
+    posts = PostInterceptor(node)
+    node.transport.add_remote(2, [peer.url, "http://127.0.0.1:1"])
+    contact = node.transport.remotes[2].state
+    node.transport.send([node.make_message(peer)])
+    await poll_until(lambda: posts.pending)
+    posts.respond()
+    await poll_until(lambda: contact.status.is_active)
+    assert contact.sent_bytes.value > 0
+    node.transport.send([node.make_message(peer)])
+    await poll_until(lambda: posts.pending)
+    posts.respond(500)
+    await poll_until(lambda: not contact.status.is_active)
     assert str(contact.picker.pick()) == "http://127.0.0.1:1"
     assert node.host.unreachable == [2]
     await node.close()
-    await to.close()
+    await peer.close()

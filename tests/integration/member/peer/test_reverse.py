@@ -10,170 +10,187 @@ from pathlib import Path
 import pytest
 
 from kvorum.member.peer import handshake, reverse
-from kvorum.member.peer.handshake import IMAGES, Identity
+from kvorum.member.peer.handshake import DB_FORMAT_HEADER, LocalIdentity
 from kvorum.member.peer.http_client import HttpClient
-from tests.harness.loops import story, until
-from tests.integration.member.peer.peerlab import CLUSTER, FAST, Node
-from tests.integration.member.peer.peersite import serving
-from tests.integration.member.peer.test_snapshots import blocks, lend
+from tests.harness.loops import async_test, poll_until
+from tests.integration.member.peer.peerlab import CLUSTER_ID, FAST_TIMING, TransportNode
+from tests.integration.member.peer.peersite import run_tcp_server
+from tests.integration.member.peer.test_snapshots import generate_blocks, set_fake_database
 
 MIB = 1 << 20
 
 
-async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def never_respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Take everything and answer nothing."""
     while await reader.read(1 << 16):
         pass
     writer.close()
 
 
-async def breaking(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def reset_large_uploads(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Answer small requests, and reset a connection that brings more than a megabyte."""
-    got = 0
+    received = 0
     while data := await reader.read(1 << 16):
-        got += len(data)
+        received += len(data)
         if b"/raft/probing" in data:
             writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}")
-        if got > MIB:
+        if received > MIB:
             writer.transport.abort()
             return
     writer.close()
 
 
 @asynccontextmanager
-async def one_way(tmp_path: Path, url: str) -> AsyncIterator[tuple[Node, Node]]:
+async def connect_one_way(
+    tmp_path: Path, url: str
+) -> AsyncIterator[tuple[TransportNode, TransportNode]]:
     """Two members. The first one dials the second one at ``url``, where it is not."""
-    timing = FAST._replace(dial=0.3)
-    async with Node(1, tmp_path, timing=timing) as one, Node(2, tmp_path, timing=timing) as two:
-        one.transport.add_peer(two.id, [url])
-        two.knows(one)
-        await until(lambda: one.streams_to(two))
-        yield one, two
+    timing = FAST_TIMING._replace(dial=0.3)
+    async with (
+        TransportNode(1, tmp_path, timing=timing) as node1,
+        TransportNode(2, tmp_path, timing=timing) as node2,
+    ):
+        node1.transport.add_peer(node2.id, [url])
+        node2.add_peers(node1)
+        await poll_until(lambda: node1.has_streams_to(node2))
+        yield node1, node2
 
 
-async def send(one: Node, two: Node) -> bool:
+async def send_snapshot(node1: TransportNode, node2: TransportNode) -> bool:
     """Send a database of 2 MiB. Returns whether it has arrived."""
-    lend(one, 32)
-    seen = len(one.host.reports)
-    one.transport.send([one.snapshot(two, 42)])
-    await until(lambda: len(one.host.reports) > seen)
-    return one.host.reports[-1][1]
+    set_fake_database(node1, 32)
+    report_count = len(node1.host.snapshot_reports)
+    node1.transport.send([node1.make_snapshot(node2, 42)])
+    await poll_until(lambda: len(node1.host.snapshot_reports) > report_count)
+    return node1.host.snapshot_reports[-1][1]
 
 
-@story
+@async_test
 @pytest.mark.parametrize("image", [False, True])
-async def test_a_peer_that_refuses_connections(tmp_path: Path, image: bool) -> None:
-    async with one_way(tmp_path, "http://127.0.0.1:1") as (one, two):
-        one.host.lends_images = image
-        one.host.index = b"index" if image else None
-        assert await send(one, two)
-        ((message, path),) = two.host.snapshots
-        assert message == one.snapshot(two, 42)
-        assert path.read_bytes() == b"".join(blocks(32))
-        assert len(two.host.indexes) == image
-        await until(lambda: two.streams_to(one))
+async def test_snapshot_reaches_peer_that_refuses_connections(tmp_path: Path, image: bool) -> None:
+    async with connect_one_way(tmp_path, "http://127.0.0.1:1") as (node1, node2):
+        node1.host.serves_raw_copies = image
+        node1.host.index = b"index" if image else None
+        assert await send_snapshot(node1, node2)
+        ((message, path),) = node2.host.snapshots
+        assert message == node1.make_snapshot(node2, 42)
+        assert path.read_bytes() == b"".join(generate_blocks(32))
+        assert len(node2.host.indexes) == image
+        await poll_until(lambda: node2.has_streams_to(node1))
 
 
-@story
-async def test_a_peer_whose_port_is_silent(tmp_path: Path) -> None:
-    async with serving(silent) as url, one_way(tmp_path, url) as (one, two):
-        assert await send(one, two)
-        assert await send(one, two)
+@async_test
+async def test_snapshot_reaches_peer_with_unresponsive_port(tmp_path: Path) -> None:
+    async with (
+        run_tcp_server(never_respond) as url,
+        connect_one_way(tmp_path, url) as (node1, node2),
+    ):
+        assert await send_snapshot(node1, node2)
+        assert await send_snapshot(node1, node2)
 
 
-@story
-async def test_a_connection_that_breaks_under_a_database(tmp_path: Path) -> None:
-    async with serving(breaking) as url, one_way(tmp_path, url) as (one, two):
-        assert not await send(one, two)
-        assert await send(one, two)
+@async_test
+async def test_snapshot_uses_reverse_connection_after_reset(tmp_path: Path) -> None:
+    async with (
+        run_tcp_server(reset_large_uploads) as url,
+        connect_one_way(tmp_path, url) as (node1, node2),
+    ):
+        assert not await send_snapshot(node1, node2)
+        assert await send_snapshot(node1, node2)
 
 
-@story
-async def test_a_peer_whose_answers_are_lost(tmp_path: Path) -> None:
+@async_test
+async def test_streams_use_reverse_connection_if_responses_are_lost(tmp_path: Path) -> None:
     """It sees the streams that we open, and would write its messages to nobody."""
     async with AsyncExitStack() as stack:
-        targets: list[Node] = []
+        targets: list[TransportNode] = []
 
-        async def deaf(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            _, onward = await asyncio.open_connection("127.0.0.1", targets[0].port)
+        async def forward_requests_only(
+            reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        ) -> None:
+            _, upstream = await asyncio.open_connection("127.0.0.1", targets[0].port)
             while data := await reader.read(1 << 16):
-                onward.write(data)
-            onward.close()
+                upstream.write(data)
+            upstream.close()
             writer.close()
 
-        url = await stack.enter_async_context(serving(deaf))
-        timing = FAST._replace(dial=0.3)
-        one = await stack.enter_async_context(Node(1, tmp_path, timing=timing))
-        two = await stack.enter_async_context(Node(2, tmp_path, timing=timing))
-        targets.append(two)
-        one.transport.add_peer(two.id, [url])
-        two.knows(one)
+        url = await stack.enter_async_context(run_tcp_server(forward_requests_only))
+        timing = FAST_TIMING._replace(dial=0.3)
+        node1 = await stack.enter_async_context(TransportNode(1, tmp_path, timing=timing))
+        node2 = await stack.enter_async_context(TransportNode(2, tmp_path, timing=timing))
+        targets.append(node2)
+        node1.transport.add_peer(node2.id, [url])
+        node2.add_peers(node1)
         established = "established TCP streaming connection with remote peer"
         readers = {"stream Message", "stream MsgApp v2"}
-        await until(
+        await poll_until(
             lambda: (
                 readers
-                == {f.get("stream_reader_type") for t, f in one.log.lines if t == established}
+                == {f.get("stream_reader_type") for t, f in node1.log.lines if t == established}
                 - {None}
             )
         )
-        two.transport.send([two.message(one, commit=7)])
-        await until(lambda: one.host.got)
-        assert [message.commit for message in one.host.got] == [7]
+        node2.transport.send([node2.make_message(node1, commit=7)])
+        await poll_until(lambda: node1.host.received)
+        assert [message.commit for message in node1.host.received] == [7]
 
 
-@story
-async def test_the_usual_way_is_taken_if_it_works(tmp_path: Path) -> None:
-    async with Node(1, tmp_path) as one, Node(2, tmp_path) as two:
-        one.knows(two)
-        two.knows(one)
-        await until(lambda: one.streams_to(two))
-        assert await send(one, two)
-        assert not any("opened a connection" in text for text in two.log.texts())
+@async_test
+async def test_direct_connection_is_preferred(tmp_path: Path) -> None:
+    async with TransportNode(1, tmp_path) as node1, TransportNode(2, tmp_path) as node2:
+        node1.add_peers(node2)
+        node2.add_peers(node1)
+        await poll_until(lambda: node1.has_streams_to(node2))
+        assert await send_snapshot(node1, node2)
+        assert not any("opened a connection" in text for text in node2.log.get_messages())
 
 
 @pytest.mark.interpreted_only
-@story
-async def test_a_peer_of_etcds_is_not_asked(
+@async_test
+async def test_etcd_peer_is_not_sent_reverse_dial_request(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It would give the message to its Raft, which takes it for its own."""
-    monkeypatch.setattr(handshake, "FORMAT", "")  # the value of the header by which we know ours
-    async with one_way(tmp_path, "http://127.0.0.1:1") as (one, two):
-        assert not await send(one, two)
-        one.transport.send([one.message(two, commit=7)])
-        await until(lambda: two.host.got)
-        assert [message.commit for message in two.host.got] == [7]
-        assert not any("opened a connection" in text for text in two.log.texts())
+    monkeypatch.setattr(
+        handshake, "RAW_COPY_FORMAT", ""
+    )  # the value of the header by which we know ours
+    async with connect_one_way(tmp_path, "http://127.0.0.1:1") as (node1, node2):
+        assert not await send_snapshot(node1, node2)
+        node1.transport.send([node1.make_message(node2, commit=7)])
+        await poll_until(lambda: node2.host.received)
+        assert [message.commit for message in node2.host.received] == [7]
+        assert not any("opened a connection" in text for text in node2.log.get_messages())
 
 
-@story
-async def test_a_peer_that_never_dials_fails_the_snapshot(tmp_path: Path) -> None:
-    async with one_way(tmp_path, "http://127.0.0.1:1") as (one, two):
-        two.transport.ctx.serve = None  # as in a release that does not know the message
-        one.transport.peers[2]._dialer.failed(one.http.dialer)
-        assert not await send(one, two)
+@async_test
+async def test_snapshot_fails_if_peer_never_dials_back(tmp_path: Path) -> None:
+    async with connect_one_way(tmp_path, "http://127.0.0.1:1") as (node1, node2):
+        node2.transport.ctx.serve_connection = (
+            None  # as in a release that does not know the message
+        )
+        node1.transport.peers[2]._dialer.record_failure(node1.http.dialer)
+        assert not await send_snapshot(node1, node2)
 
 
-@story
+@async_test
 @pytest.mark.parametrize(
-    ("sender", "cluster", "wanted", "status"),
-    [(2, CLUSTER, False, 409), (9, CLUSTER, True, 404), (2, 0xBAD, True, 412)],
+    ("sender", "cluster", "is_requested", "status"),
+    [(2, CLUSTER_ID, False, 409), (9, CLUSTER_ID, True, 404), (2, 0xBAD, True, 412)],
 )
-async def test_connections_that_nobody_has_asked_for(
-    tmp_path: Path, sender: int, cluster: int, wanted: bool, status: int
+async def test_unsolicited_reverse_connection_is_rejected(
+    tmp_path: Path, sender: int, cluster: int, is_requested: bool, status: int
 ) -> None:
-    async with one_way(tmp_path, "http://127.0.0.1:1") as (one, two):
-        two.transport.ctx.serve = None
-        dialer = one.transport.peers[2].reverse
-        if not wanted:
-            dialer.can_ask = lambda: False
-        await until(lambda: dialer.wanted == wanted)
+    async with connect_one_way(tmp_path, "http://127.0.0.1:1") as (node1, node2):
+        node2.transport.ctx.serve_connection = None
+        dialer = node1.transport.peers[2].reverse_dialer
+        if not is_requested:
+            dialer.can_request_dial = lambda: False
+        await poll_until(lambda: dialer.has_waiters == is_requested)
         http = HttpClient()
-        headers = Identity(sender, cluster).stream_headers(one.id)
-        headers |= {"Connection": "Upgrade", "Upgrade": reverse.PROTOCOL}
-        path = f"{reverse.PATH}{sender:x}"
-        reply = await http.request("GET", one.url, path, headers=headers, timeout=5)
+        headers = LocalIdentity(sender, cluster).build_stream_headers(node1.id)
+        headers |= {"Connection": "Upgrade", "Upgrade": reverse.UPGRADE_PROTOCOL}
+        path = f"{reverse.REVERSE_PATH}{sender:x}"
+        reply = await http.request("GET", node1.url, path, headers=headers, timeout=5)
         assert reply.status == status
-        assert IMAGES in headers
+        assert DB_FORMAT_HEADER in headers
         await http.close()

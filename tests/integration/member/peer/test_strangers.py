@@ -10,50 +10,50 @@ from pathlib import Path
 import pytest
 
 from kvorum.member.server.repair.serve_db import MAX_RECEIVERS
-from tests.harness.member import Member, MemberFactory
-from tests.harness.rpc import PUT, STATUS, Client
+from tests.harness.member import MemberFactory, MemberProcess
+from tests.harness.rpc import PUT, STATUS, GrpcClient
 from tests.harness.wait import wait_for
 
-OWN_PATHS = ("database", "records", "rejoin", "checkpoints/1", "last-words", "insight/Members")
+KVORUM_PATHS = ("database", "records", "rejoin", "checkpoints/1", "last-words", "insight/Members")
 
 
 @pytest.fixture(scope="module")
-def member(module_members: MemberFactory, kvorum: Path) -> Member:
+def member(module_members: MemberFactory, kvorum: Path) -> MemberProcess:
     return module_members(kvorum).start()
 
 
-def request(member: Member, opened: ExitStack, path: str, **headers: str) -> HTTPResponse:
+def send_get(member: MemberProcess, stack: ExitStack, path: str, **headers: str) -> HTTPResponse:
     """Send a request with the cluster's ID, which anybody can read from ``/members``."""
-    with Client(member.endpoint) as client:
+    with GrpcClient(member.endpoint) as client:
         headers.setdefault("X-Etcd-Cluster-ID", f"{client.call(STATUS).header.cluster_id:x}")
     connection = HTTPConnection("127.0.0.1", member.peer_port, timeout=10)
-    opened.enter_context(closing(connection)).request("GET", path, headers=headers)
-    return opened.enter_context(connection.getresponse())
+    stack.enter_context(closing(connection)).request("GET", path, headers=headers)
+    return stack.enter_context(connection.getresponse())
 
 
-@pytest.mark.parametrize("path", OWN_PATHS)
-def test_kvorums_paths_require_the_members_name_and_cluster(member: Member, path: str) -> None:
-    with ExitStack() as opened:
+@pytest.mark.parametrize("path", KVORUM_PATHS)
+def test_kvorum_paths_require_valid_host_and_cluster_id(member: MemberProcess, path: str) -> None:
+    with ExitStack() as stack:
         for host in ("rebound.example:2380", "127.0.0.1.example", "[::1", ""):
-            assert request(member, opened, f"/kvorum/{path}", Host=host).status == 421
-        assert request(member, opened, f"/kvorum/{path}", **{"X-Etcd-Cluster-ID": ""}).status == 412
+            assert send_get(member, stack, f"/kvorum/{path}", Host=host).status == 421
+        assert send_get(member, stack, f"/kvorum/{path}", **{"X-Etcd-Cluster-ID": ""}).status == 412
 
 
 @pytest.mark.parametrize("header", ["Origin", "Referer", "Accept-Language"])
-def test_browsers_cannot_use_etcds_paths(member: Member, header: str) -> None:
-    with ExitStack() as opened:
+def test_browsers_cannot_access_etcd_peer_paths(member: MemberProcess, header: str) -> None:
+    with ExitStack() as stack:
         for path in ("/members", "/raft", "/raft/stream/message/1"):
-            assert request(member, opened, path, **{header: ""}).status == 403
-        assert request(member, opened, "/members", Host="other.example").status == 200
+            assert send_get(member, stack, path, **{header: ""}).status == 403
+        assert send_get(member, stack, "/members", Host="other.example").status == 200
 
 
 @pytest.mark.slow
-def test_few_receive_the_database_at_a_time(member: Member) -> None:
-    with Client(member.endpoint) as client:
+def test_concurrent_database_downloads_are_limited(member: MemberProcess) -> None:
+    with GrpcClient(member.endpoint) as client:
         for number in range(30):  # more than the sockets can buffer
             client.call(PUT, key=b"%d" % number, value=os.urandom(1 << 20))
-    with ExitStack() as opened:
-        statuses = [request(member, opened, "/kvorum/database").status for _ in range(5)]
+    with ExitStack() as stack:
+        statuses = [send_get(member, stack, "/kvorum/database").status for _ in range(5)]
         assert statuses == [200] * MAX_RECEIVERS + [503] * (5 - MAX_RECEIVERS)
-    with ExitStack() as opened:
-        wait_for(lambda: request(member, opened, "/kvorum/database").status == 200, "a free place")
+    with ExitStack() as stack:
+        wait_for(lambda: send_get(member, stack, "/kvorum/database").status == 200, "a free place")

@@ -14,29 +14,42 @@ from google.protobuf.descriptor import FieldDescriptor
 
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import raftpb
-from kvorum.common.pb.wire import delimited
-from tests.harness.embedded import config_of, member_on, op, story
-from tests.harness.rpc import ALARM, COMPACT, DELETE_RANGE, LEASE_GRANT, LEASE_REVOKE, PUT, TXN, Rpc
-from tests.harness.walfile import ENTRY, read_frames
+from kvorum.common.pb.wire import encode_delimited
+from tests.harness.embedded import async_test, make_member_config, run_member_with_config, txn_op
+from tests.harness.rpc import (
+    ALARM,
+    COMPACT,
+    DELETE_RANGE,
+    LEASE_GRANT,
+    LEASE_REVOKE,
+    PUT,
+    TXN,
+    RpcMethod,
+)
+from tests.harness.walfile import ENTRY, read_wal_frames
 
-LONG = b"\xff" * 9 + b"\x7f"
+OVERFLOWING_VARINT = b"\xff" * 9 + b"\x7f"
 """-1 as a varint, with bits in its last byte that no number of 64 bits has."""
-DELIMITED = (FieldDescriptor.TYPE_BYTES, FieldDescriptor.TYPE_STRING, FieldDescriptor.TYPE_MESSAGE)
+LENGTH_DELIMITED_TYPES = (
+    FieldDescriptor.TYPE_BYTES,
+    FieldDescriptor.TYPE_STRING,
+    FieldDescriptor.TYPE_MESSAGE,
+)
 
-DEEP = 40
+TXN_NESTING_DEPTH = 40
 """Transactions in each other. upb does not find all unknown fields of more than 31."""
 
-ODD = {
-    "an unknown number": b"\x78" + LONG,
+UNKNOWN_FIELDS = {
+    "an unknown number": b"\x78" + OVERFLOWING_VARINT,
     "a tag of five bytes": b"\xf8\x80\x80\x80\0\1",
     "unknown groups": b"\x7b" * 9 + b"\x7c" * 9,
     "an unknown text": b"\x7a\3abc",
 }
-REQUESTS: list[tuple[Rpc, dict[str, Any]]] = [
+REQUESTS: list[tuple[RpcMethod, dict[str, Any]]] = [
     (PUT, {"key": b"k", "value": b"v"}),
     (PUT, {"key": b"k", "value": b"v" * 300}),
     (DELETE_RANGE, {"key": b"gone"}),
-    (TXN, {"success": [op("put", key=b"t")]}),
+    (TXN, {"success": [txn_op("put", key=b"t")]}),
     (COMPACT, {"revision": 2}),
     (LEASE_GRANT, {"ID": 7, "TTL": 60}),
     (LEASE_REVOKE, {"ID": 7}),
@@ -44,62 +57,68 @@ REQUESTS: list[tuple[Rpc, dict[str, Any]]] = [
 ]
 
 
-def check(data: bytes, kind: Any) -> None:
+def assert_strict_encoding(data: bytes, descriptor: Any) -> None:
     """Hold a message to all that Go's parser asks for, and to have no field but those of its
     kind."""
-    at = 0
-    while at < len(data):
-        key, at = varint(data, at)
-        field = kind.fields_by_number.get(key >> 3)
-        assert field is not None, f"{kind.name} has an unknown field {key >> 3}"
-        assert key & 7 == (2 if field.type in DELIMITED else 0), (field.name, key & 7)
-        number, at = varint(data, at)
-        if key & 7 == 2:
-            assert at + number <= len(data)
+    offset = 0
+    while offset < len(data):
+        tag, offset = read_minimal_varint(data, offset)
+        field = descriptor.fields_by_number.get(tag >> 3)
+        assert field is not None, f"{descriptor.name} has an unknown field {tag >> 3}"
+        assert tag & 7 == (2 if field.type in LENGTH_DELIMITED_TYPES else 0), (field.name, tag & 7)
+        number, offset = read_minimal_varint(data, offset)
+        if tag & 7 == 2:
+            assert offset + number <= len(data)
             if field.message_type is not None:
-                check(data[at : at + number], field.message_type)
-            at += number
+                assert_strict_encoding(data[offset : offset + number], field.message_type)
+            offset += number
 
 
-def varint(data: bytes, at: int) -> tuple[int, int]:
+def read_minimal_varint(data: bytes, offset: int) -> tuple[int, int]:
     """One that is as short as can be."""
     number = shift = 0
     while True:
-        byte = data[at]
+        byte = data[offset]
         number |= (byte & 127) << shift
-        at, shift = at + 1, shift + 7
+        offset, shift = offset + 1, shift + 7
         if byte < 128:
             assert byte or shift == 7, "a varint goes on after its last bit"
             assert number < 1 << 64, "a varint has more than 64 bits"
-            return number, at
+            return number, offset
 
 
-def logged(folder: str) -> list[bytes]:
+def read_wal_requests(directory: str) -> list[bytes]:
     """The requests in a log."""
-    found = []
-    for path in sorted(Path(folder).glob("*.wal")):
-        for frame in read_frames(path):
+    requests = []
+    for path in sorted(Path(directory).glob("*.wal")):
+        for frame in read_wal_frames(path):
             entry = raftpb.Entry.FromString(frame.data) if frame.kind == ENTRY else None
             if entry is not None and entry.Type == raftpb.EntryNormal and entry.Data:
-                found.append(entry.Data)
-    return found
+                requests.append(entry.Data)
+    return requests
 
 
-@pytest.mark.parametrize("odd", ODD.values(), ids=list(ODD))
-@story
-async def test_only_what_all_members_can_read_goes_into_the_log(tmp_path: Path, odd: bytes) -> None:
+@pytest.mark.parametrize("unknown_field", UNKNOWN_FIELDS.values(), ids=list(UNKNOWN_FIELDS))
+@async_test
+async def test_wal_contains_only_requests_that_etcd_can_parse(
+    tmp_path: Path, unknown_field: bytes
+) -> None:
     """At the end of each request, and within the operation of a transaction."""
-    config = config_of(tmp_path)
-    async with member_on(config) as (_, client):
+    config = make_member_config(tmp_path)
+    async with run_member_with_config(config) as (_, client):
         for rpc, fields in REQUESTS:
             message = rpc.request(**fields).SerializeToString()
-            await client.unary(rpc.path, message + odd, timeout=20)
-        txn = delimited(2, delimited(2, pb.PutRequest(key=b"in").SerializeToString() + odd) + odd)
-        for _ in range(DEEP):
+            await client.unary(rpc.path, message + unknown_field, timeout=20)
+        txn = encode_delimited(
+            2,
+            encode_delimited(2, pb.PutRequest(key=b"in").SerializeToString() + unknown_field)
+            + unknown_field,
+        )
+        for _ in range(TXN_NESTING_DEPTH):
             await client.unary(TXN.path, txn, timeout=20)
-            txn = delimited(2, delimited(4, txn))
-        await client.unary(LEASE_GRANT.path, b"\x08" + LONG + b"\x10\x64", timeout=20)
-    entries = logged(config.wal_path)
+            txn = encode_delimited(2, encode_delimited(4, txn))
+        await client.unary(LEASE_GRANT.path, b"\x08" + OVERFLOWING_VARINT + b"\x10\x64", timeout=20)
+    entries = read_wal_requests(config.wal_path)
     assert len(entries) > len(REQUESTS) + 2
     for data in entries:
-        check(data, pb.InternalRaftRequest.DESCRIPTOR)
+        assert_strict_encoding(data, pb.InternalRaftRequest.DESCRIPTOR)

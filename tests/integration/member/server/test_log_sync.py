@@ -14,88 +14,99 @@ import pytest
 
 from kvorum.common import errors
 from kvorum.member.server.disk import logwriter
-from kvorum.member.server.disk.kernelsync import KernelSync, Synced
-from kvorum.member.wal.errors import WriteFailed
-from tests.harness.embedded import config_of, member_on, started, status, story
-from tests.harness.need import need
+from kvorum.member.server.disk.kernelsync import AioFileSyncer, SyncCallback
+from kvorum.member.wal.errors import WALWriteError
+from tests.harness.embedded import (
+    async_test,
+    make_member_config,
+    run_member_with_config,
+    start_member_and_client,
+    to_grpc_status,
+)
+from tests.harness.need import require_prerequisite
 from tests.harness.rpc import PUT, RANGE
 
 pytestmark = pytest.mark.interpreted_only
 
-TOGETHER = 20
+CONCURRENT_PUTS = 20
 
-Start = Callable[[KernelSync, int, Synced], None]
+StartSyncMethod = Callable[[AioFileSyncer, int, SyncCallback], None]
 
 
 @pytest.fixture(autouse=True)
-def _always_sync_in_the_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
+def _force_aio_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
     """The writer would use its thread after a slow write, and the event loop after a fast sync."""
-    monkeypatch.setattr(logwriter, "QUICK", math.inf)
-    monkeypatch.setattr(logwriter.LogWriter, "quick", False)
+    monkeypatch.setattr(logwriter, "MAX_INLINE_SECONDS", math.inf)
+    monkeypatch.setattr(logwriter.WALWriter, "can_write_inline", False)
 
 
 @pytest.fixture
-def start() -> Start:
+def real_start_sync() -> StartSyncMethod:
     """The method that begins a sync, where there is one that works."""
 
-    async def works() -> bool:
-        kernel = KernelSync.open(asyncio.get_running_loop())
+    async def is_supported() -> bool:
+        kernel = AioFileSyncer.open_if_supported(asyncio.get_running_loop())
         if kernel is not None:
             kernel.close()
         return kernel is not None
 
-    need(asyncio.run(works()), "no native asynchronous I/O here")
-    return KernelSync.start
+    require_prerequisite(asyncio.run(is_supported()), "no native asynchronous I/O here")
+    return AioFileSyncer.start_call
 
 
 @pytest.mark.slow
-@story
-async def test_members_come_and_go_and_leave_nothing_open(
-    tmp_path: Path, start: Start, monkeypatch: pytest.MonkeyPatch
+@async_test
+async def test_restarts_do_not_leak_file_descriptors(
+    tmp_path: Path, real_start_sync: StartSyncMethod, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    config = config_of(tmp_path, unsafe_no_fsync=False)
-    opened: list[list[str]] = []
+    config = make_member_config(tmp_path, unsafe_no_fsync=False)
+    open_fds: list[list[str]] = []
     syncs = 0
 
-    def counting(self: KernelSync, fd: int, done: Synced) -> None:
+    def start_and_count(self: AioFileSyncer, fd: int, on_done: SyncCallback) -> None:
         nonlocal syncs
         syncs += 1
-        start(self, fd, done)
+        real_start_sync(self, fd, on_done)
 
-    monkeypatch.setattr(KernelSync, "start", counting)
+    monkeypatch.setattr(AioFileSyncer, "start_call", start_and_count)
     for number in range(4):
-        async with member_on(config) as (_, client):
-            puts = [client.put(b"%d/%d" % (number, n), b"v") for n in range(TOGETHER)]
+        async with run_member_with_config(config) as (_, client):
+            puts = [client.put(b"%d/%d" % (number, n), b"v") for n in range(CONCURRENT_PUTS)]
             await asyncio.gather(*puts)
-            found = await client.call(RANGE, key=b"\0", range_end=b"\0")
-            assert found.count == TOGETHER * (number + 1)
+            response = await client.call(RANGE, key=b"\0", range_end=b"\0")
+            assert response.count == CONCURRENT_PUTS * (number + 1)
         gc.collect()
-        opened.append(sorted(os.listdir("/proc/self/fd")))
+        open_fds.append(sorted(os.listdir("/proc/self/fd")))
         assert syncs > number
-    assert max(map(len, opened)) == len(opened[0])
+    assert max(map(len, open_fds)) == len(open_fds[0])
 
 
-@story
-async def test_a_sync_that_failed_ends_the_member(
-    tmp_path: Path, start: Start, monkeypatch: pytest.MonkeyPatch
+@async_test
+async def test_failed_sync_stops_member(
+    tmp_path: Path, real_start_sync: StartSyncMethod, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """From there on nothing is acknowledged."""
-    config = config_of(tmp_path, unsafe_no_fsync=False)
-    member, client = await started(config)
+    config = make_member_config(tmp_path, unsafe_no_fsync=False)
+    member, client = await start_member_and_client(config)
     await client.put(b"before")
 
-    def failing(self: KernelSync, fd: int, done: Synced) -> None:
-        start(self, fd, lambda _: done(OSError(errno.EIO, os.strerror(errno.EIO))))
+    def start_and_fail(self: AioFileSyncer, fd: int, on_done: SyncCallback) -> None:
+        real_start_sync(self, fd, lambda _: on_done(OSError(errno.EIO, os.strerror(errno.EIO))))
 
     with monkeypatch.context() as patch:
-        patch.setattr(KernelSync, "start", failing)
-        doomed = [asyncio.ensure_future(client.error(PUT, key=b"k%d" % n)) for n in range(TOGETHER)]
+        patch.setattr(AioFileSyncer, "start_call", start_and_fail)
+        failed_puts = [
+            asyncio.ensure_future(client.expect_error(PUT, key=b"k%d" % n))
+            for n in range(CONCURRENT_PUTS)
+        ]
         async with asyncio.timeout(10):
-            why = await member.wait_fatal()
-        assert isinstance(why, WriteFailed)
-        assert "Input/output error" in str(why)
-        assert await asyncio.gather(*doomed) == [status(errors.Stopped)] * TOGETHER
+            error = await member.wait_fatal()
+        assert isinstance(error, WALWriteError)
+        assert "Input/output error" in str(error)
+        assert (
+            await asyncio.gather(*failed_puts) == [to_grpc_status(errors.Stopped)] * CONCURRENT_PUTS
+        )
     await client.close()
     await member.stop()  # what is wrong was told already
-    async with member_on(config) as (_, client):
+    async with run_member_with_config(config) as (_, client):
         assert (await client.call(RANGE, key=b"before")).count == 1

@@ -10,107 +10,117 @@ from typing import Final
 
 from kvorum.common.pb import backuppb as pb
 from kvorum.common.pb import mvccpb
-from kvorum.common.types import Item, LeaseID
+from kvorum.common.types import KeyValuePair, LeaseID
 from kvorum.member.backend import Bucket
-from kvorum.member.lease.records import encode_record, record_key
-from kvorum.member.mvcc.kv import encode, encode_tombstone
-from kvorum.member.mvcc.revision import main_of, rev_key, tombstone_key
-from kvorum.member.snap.bolt_writer import write_buckets
+from kvorum.member.lease.records import encode_record, encode_record_key
+from kvorum.member.mvcc.kv import encode_key_value, encode_tombstone
+from kvorum.member.mvcc.revision import encode_rev_key, encode_tombstone_key, main_revision
+from kvorum.member.snap.bolt_writer import write_bolt_file
 from kvorum.sidecar.backup.archive import Archive
-from kvorum.sidecar.backup.increment import Taken, write_increment
-from kvorum.sidecar.backup.names import Backup, BackupKind, new_timeline
-from kvorum.sidecar.backup.packing import packed
+from kvorum.sidecar.backup.increment import ChangeBatch, write_increment
+from kvorum.sidecar.backup.names import BackupKind, BackupObject, generate_timeline_name
+from kvorum.sidecar.backup.packing import open_compressed_writer
 
-BEGAN: Final = 1_700_000_000
+START_TIME: Final = 1_700_000_000
 """When revision 1 was written, in seconds since 1970. Each further one took a second."""
-KEYS: Final = [f"{folder}{name}".encode() for folder in ("a/", "b/") for name in range(6)]
+KEYS: Final = [f"{prefix}{name}".encode() for prefix in ("a/", "b/") for name in range(6)]
 
 
-class History:
+class SyntheticHistory:
     """What a cluster has written. ``states`` and ``leases`` are its live records and its leases, by
     revision; without other requests, leases only change when something is written."""
 
     def __init__(self, seed: int, revisions: int = 60, cluster: int = 0xC1) -> None:
         self.cluster = cluster
-        self.timeline = new_timeline(BEGAN)
-        self.items: list[Item] = []
-        self.changes: list[pb.LeaseChange] = []
+        self.timeline = generate_timeline_name(START_TIME)
+        self.items: list[KeyValuePair] = []
+        self.lease_changes: list[pb.LeaseChange] = []
         self.states: list[dict[bytes, bytes]] = [{}, {}]
         self.leases: list[dict[bytes, bytes]] = [{}, {}]
-        self._chance = random.Random(seed)
+        self._rng = random.Random(seed)
         for revision in range(2, revisions + 1):
             self.states.append(dict(self.states[-1]))
             self.leases.append(dict(self.leases[-1]))
-            self._write(revision)
+            self._generate_revision(revision)
 
     @property
-    def last(self) -> int:
+    def last_revision(self) -> int:
         return len(self.states) - 1
 
-    def _write(self, revision: int) -> None:
-        chance, state, leases = self._chance, self.states[-1], self.leases[-1]
-        if chance.random() < 0.2:
-            self._lease(revision, chance.randrange(1, 1 << 62), 60)
+    def _generate_revision(self, revision: int) -> None:
+        rng, state, leases = self._rng, self.states[-1], self.leases[-1]
+        if rng.random() < 0.2:
+            self._record_lease_change(revision, rng.randrange(1, 1 << 62), 60)
         if len(leases) > 3:
-            self._lease(revision, int.from_bytes(next(iter(leases)), "big"), 0)
-        for sub, key in enumerate(chance.sample(KEYS, chance.randrange(1, 4))):
-            if key in state and chance.random() < 0.3:
+            self._record_lease_change(revision, int.from_bytes(next(iter(leases)), "big"), 0)
+        for sub, key in enumerate(rng.sample(KEYS, rng.randrange(1, 4))):
+            if key in state and rng.random() < 0.3:
                 del state[key]
-                self.items.append((tombstone_key(revision, sub), encode_tombstone(key)))
+                self.items.append((encode_tombstone_key(revision, sub), encode_tombstone(key)))
                 continue
-            before = mvccpb.KeyValue.FromString(state.get(key, b""))
-            held = int.from_bytes(chance.choice([*leases, b""]), "big")
-            value = chance.randbytes(chance.choice((0, 5, 3000)))
-            created = before.create_revision or revision
-            record = encode(key, created, revision, before.version + 1, value, held)
+            previous = mvccpb.KeyValue.FromString(state.get(key, b""))
+            lease_id = int.from_bytes(rng.choice([*leases, b""]), "big")
+            value = rng.randbytes(rng.choice((0, 5, 3000)))
+            created = previous.create_revision or revision
+            record = encode_key_value(key, created, revision, previous.version + 1, value, lease_id)
             state[key] = record
-            self.items.append((rev_key(revision, sub), record))
+            self.items.append((encode_rev_key(revision, sub), record))
 
-    def _lease(self, revision: int, id: int, ttl: int) -> None:
-        self.changes.append(pb.LeaseChange(revision=revision, id=id, ttl=ttl))
+    def _record_lease_change(self, revision: int, id: int, ttl: int) -> None:
+        self.lease_changes.append(pb.LeaseChange(revision=revision, id=id, ttl=ttl))
         if ttl:
-            self.leases[-1][record_key(LeaseID(id))] = encode_record(LeaseID(id), ttl, 0)
+            self.leases[-1][encode_record_key(LeaseID(id))] = encode_record(LeaseID(id), ttl, 0)
         else:
-            del self.leases[-1][record_key(LeaseID(id))]
+            del self.leases[-1][encode_record_key(LeaseID(id))]
 
-    def between(self, after: int, last: int) -> list[Item]:
-        return [item for item in self.items if after < main_of(item[0]) <= last]
+    def get_items_between(self, after: int, last: int) -> list[KeyValuePair]:
+        return [item for item in self.items if after < main_revision(item[0]) <= last]
 
-    async def save_full(self, archive: Archive, folder: Path, revision: int) -> Backup:
+    async def save_full_backup(
+        self, archive: Archive, directory: Path, revision: int
+    ) -> BackupObject:
         """Back up everything, as `etcdctl snapshot save` does."""
-        plain = folder / "plain"
-        buckets: dict[bytes, list[list[Item]]] = {bucket.encode(): [] for bucket in sorted(Bucket)}
-        buckets[b"key"] = [self.between(0, revision)]
+        db_path = directory / "plain"
+        buckets: dict[bytes, list[list[KeyValuePair]]] = {
+            bucket.encode(): [] for bucket in sorted(Bucket)
+        }
+        buckets[b"key"] = [self.get_items_between(0, revision)]
         buckets[b"lease"] = [sorted(self.leases[revision].items())]
         buckets[b"meta"] = [[(b"consistent_index", bytes(7) + b"\7"), (b"term", bytes(7) + b"\2")]]
-        write_buckets(plain, buckets)
-        data = plain.read_bytes()
-        plain.unlink()
-        with packed(folder / "full") as file:
+        write_bolt_file(db_path, buckets)
+        data = db_path.read_bytes()
+        db_path.unlink()
+        with open_compressed_writer(directory / "full") as file:
             file.write(data + hashlib.sha256(data).digest())
-        kind, time = BackupKind.FULL, BEGAN + revision
-        backup = Backup(self.cluster, self.timeline, kind, revision, time)
-        return await archive.save(backup, folder / "full")
+        kind, time = BackupKind.FULL, START_TIME + revision
+        backup = BackupObject(self.cluster, self.timeline, kind, revision, time)
+        return await archive.upload_and_verify(backup, directory / "full")
 
-    async def save_changes(self, archive: Archive, folder: Path, after: int, last: int) -> Backup:
+    async def save_incremental_backup(
+        self, archive: Archive, directory: Path, after: int, last: int
+    ) -> BackupObject:
         times = [
-            pb.Writing(revision=revision, time=1000 * (BEGAN + revision))
+            pb.Writing(revision=revision, time=1000 * (START_TIME + revision))
             for revision in range(after + 1, last + 1)
         ]
-        leases = [change for change in self.changes if after < change.revision <= last]
-        items = [self.between(after, last)]
+        leases = [change for change in self.lease_changes if after < change.revision <= last]
+        items = [self.get_items_between(after, last)]
         write_increment(
-            folder / "changes", self.cluster, Taken(after, last, 7, items, times, leases)
+            directory / "changes", self.cluster, ChangeBatch(after, last, 7, items, times, leases)
         )
-        backup = Backup(
-            self.cluster, self.timeline, BackupKind.CHANGES, last, BEGAN + last, after, 7
+        backup = BackupObject(
+            self.cluster, self.timeline, BackupKind.CHANGES, last, START_TIME + last, after, 7
         )
-        return await archive.save(backup, folder / "changes")
+        return await archive.upload_and_verify(backup, directory / "changes")
 
-    async def save(self, archive: Archive, folder: Path, fulls: Iterable[int], step: int) -> None:
+    async def save_backups(
+        self, archive: Archive, directory: Path, full_revisions: Iterable[int], step: int
+    ) -> None:
         """Full backups at these revisions, and changes every so many."""
-        first = min(fulls)
-        for revision in fulls:
-            await self.save_full(archive, folder, revision)
-        for after in range(first, self.last, step):
-            await self.save_changes(archive, folder, after, min(after + step, self.last))
+        first = min(full_revisions)
+        for revision in full_revisions:
+            await self.save_full_backup(archive, directory, revision)
+        for after in range(first, self.last_revision, step):
+            await self.save_incremental_backup(
+                archive, directory, after, min(after + step, self.last_revision)
+            )

@@ -8,55 +8,59 @@ from itertools import chain
 from pathlib import Path
 
 from kvorum.member.backend import Bucket
-from kvorum.member.mvcc.at_rest import last_revision, live
+from kvorum.member.mvcc.at_rest import read_last_revision, read_live_records
 from kvorum.sidecar.backup.archive import Archive
-from kvorum.sidecar.backup.listing import look
-from kvorum.sidecar.backup.loading import BackupLoader
-from kvorum.sidecar.backup.moment import find, read_moment
-from kvorum.sidecar.backup.names import Backup, BackupKind
-from kvorum.sidecar.backup.timelines import timelines
-from tests.integration.sidecar.backup.histories import History
+from kvorum.sidecar.backup.listing import list_backups
+from kvorum.sidecar.backup.loading import BackupDownloader
+from kvorum.sidecar.backup.moment import parse_revision_or_time, resolve_restore_point
+from kvorum.sidecar.backup.names import BackupKind, BackupObject
+from kvorum.sidecar.backup.timelines import group_into_timelines
+from tests.integration.sidecar.backup.histories import SyntheticHistory
 
 
-class Kept:
+class ArchiveFixture:
     """An archive in a folder, or at a URL."""
 
-    def __init__(self, folder: Path, url: str = "", **settings: str) -> None:
-        self.folder = folder / "archive"
-        self.work = folder / "work"
-        self.work.mkdir(exist_ok=True)
-        self.archive = Archive(url or f"file://{self.folder}", make=True, **settings)
+    def __init__(self, directory: Path, url: str = "", **settings: str) -> None:
+        self.directory = directory / "archive"
+        self.work_dir = directory / "work"
+        self.work_dir.mkdir(exist_ok=True)
+        self.archive = Archive(url or f"file://{self.directory}", create=True, **settings)
 
-    def save(self, history: History, fulls: tuple[int, ...] = (5, 30), step: int = 7) -> None:
-        asyncio.run(history.save(self.archive, self.work, fulls, step))
+    def save_history(
+        self, history: SyntheticHistory, full_revisions: tuple[int, ...] = (5, 30), step: int = 7
+    ) -> None:
+        asyncio.run(history.save_backups(self.archive, self.work_dir, full_revisions, step))
 
-    def objects(self, kind: BackupKind) -> list[Path]:
+    def list_files(self, kind: BackupKind) -> list[Path]:
         """In the order of revisions."""
-        return sorted(self.folder.glob(f"*/*/{kind.value}/*"))
+        return sorted(self.directory.glob(f"*/*/{kind.value}/*"))
 
-    async def listed(self, cluster: int = 0) -> list[Backup]:
+    async def list_backups(self, cluster: int = 0) -> list[BackupObject]:
         """What a restore would choose from."""
-        listing = await look(self.archive, cluster)
+        listing = await list_backups(self.archive, cluster)
         return listing.signed or listing.unsigned
 
-    async def found(
+    async def restore(
         self, at: str = "", prefix: bytes = b""
     ) -> tuple[int, dict[bytes, bytes], list[bytes], list[bytes]]:
         """Revision, records, leases and roles at a moment."""
-        loader = BackupLoader(self.archive, self.work)
-        moment = read_moment(at, datetime(2100, 1, 1, tzinfo=UTC)) if at else None
-        found = timelines(await self.listed())
-        timeline, revision = await find(found, moment, loader.changes)
-        loaded = await loader.load(timeline, revision)
-        with loader.opened(loaded, revision, prefix) as view:
+        loader = BackupDownloader(self.archive, self.work_dir)
+        target = parse_revision_or_time(at, datetime(2100, 1, 1, tzinfo=UTC)) if at else None
+        all_timelines = group_into_timelines(await self.list_backups())
+        timeline, revision = await resolve_restore_point(
+            all_timelines, target, loader.fetch_increment_metadata
+        )
+        loaded = await loader.download_for_revision(timeline, revision)
+        with loader.open_merged_view(loaded, revision, prefix) as view:
             leases = [key for key, _ in chain.from_iterable(view.chunks(Bucket.LEASE, 9))]
-            assert last_revision(view) <= revision
+            assert read_last_revision(view) <= revision
             roles = [key for key, _ in chain.from_iterable(view.chunks(Bucket.AUTH_ROLES, 9))]
-            return revision, live(view), leases, roles
+            return revision, read_live_records(view), leases, roles
 
-    def state(self, at: object = "", prefix: bytes = b"") -> tuple[int, dict[bytes, bytes]]:
+    def restore_keys(self, at: object = "", prefix: bytes = b"") -> tuple[int, dict[bytes, bytes]]:
         """Revision and keys at a moment."""
-        return asyncio.run(self.found(str(at), prefix))[:2]
+        return asyncio.run(self.restore(str(at), prefix))[:2]
 
-    def leases(self, at: object) -> list[bytes]:
-        return asyncio.run(self.found(str(at), b""))[2]
+    def restore_leases(self, at: object) -> list[bytes]:
+        return asyncio.run(self.restore(str(at), b""))[2]

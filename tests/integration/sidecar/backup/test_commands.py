@@ -12,67 +12,71 @@ import pytest
 from kvorum.common.bolt.reader import BoltFile
 from kvorum.common.pb import mvccpb
 from kvorum.sidecar.backup.archive import Archive
-from kvorum.sidecar.backup.names import Backup, BackupKind
-from kvorum.sidecar.backup.packing import packed
-from tests.integration.commands.tools.utl_kit import Kvorumutl
-from tests.integration.sidecar.backup.histories import History
+from kvorum.sidecar.backup.names import BackupKind, BackupObject
+from kvorum.sidecar.backup.packing import open_compressed_writer
+from tests.integration.commands.tools.utl_kit import KvorumutlRunner
+from tests.integration.sidecar.backup.histories import SyntheticHistory
 
-HISTORY = History(12)
+HISTORY = SyntheticHistory(12)
 
 
 @pytest.fixture
-def utl(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> Kvorumutl:
-    archive = Archive(f"file://{tmp_path}/archive", make=True)
-    asyncio.run(HISTORY.save(archive, tmp_path, (10, 40), 9))
-    return Kvorumutl(tmp_path, capfd)
+def utl(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> KvorumutlRunner:
+    archive = Archive(f"file://{tmp_path}/archive", create=True)
+    asyncio.run(HISTORY.save_backups(archive, tmp_path, (10, 40), 9))
+    return KvorumutlRunner(tmp_path, capfd)
 
 
-def url(utl: Kvorumutl) -> str:
-    return f"file://{utl.folder}/archive"
+def get_archive_url(utl: KvorumutlRunner) -> str:
+    return f"file://{utl.directory}/archive"
 
 
-def free_values(revision: int) -> dict[bytes, bytes]:
+def get_unleased_values(revision: int) -> dict[bytes, bytes]:
     """The values of the keys without a lease."""
     state = HISTORY.states[revision]
     pairs = ((key, mvccpb.KeyValue.FromString(record)) for key, record in state.items())
-    return {key: pair.value for key, pair in pairs if not pair.lease}
+    return {key: kv.value for key, kv in pairs if not kv.lease}
 
 
-def test_restore(utl: Kvorumutl) -> None:
-    done = utl("restore", url(utl), "--at", "33", "--data-dir", "new", "--to-etcd")
-    assert (done.code, done.out) == (0, "Restored revision 33 to new\n")
-    assert not (utl.folder / "new.loaded").exists()
-    with BoltFile(utl.folder / "new" / "member" / "snap" / "db") as file:
+def test_restore_creates_etcd_data_dir_at_revision(utl: KvorumutlRunner) -> None:
+    result = utl("restore", get_archive_url(utl), "--at", "33", "--data-dir", "new", "--to-etcd")
+    assert (result.code, result.out) == (0, "Restored revision 33 to new\n")
+    assert not (utl.directory / "new.loaded").exists()
+    with BoltFile(utl.directory / "new" / "member" / "snap" / "db") as file:
         # The last record makes the cluster go on far above what others have seen.
-        assert list(file.items(b"key"))[:-1] == HISTORY.between(0, 33)
+        assert list(file.items(b"key"))[:-1] == HISTORY.get_items_between(0, 33)
         assert int.from_bytes(file.last_key(b"key")[:8], "big") == 1_000_000_033
         assert dict(file.items(b"lease")) == HISTORY.leases[33]
-    again = utl("restore", url(utl), "--data-dir", "new")
-    assert "not empty" in again.error
+    second_run = utl("restore", get_archive_url(utl), "--data-dir", "new")
+    assert "not empty" in second_run.error
 
 
-def test_restore_of_a_prefix_for_our_members(utl: Kvorumutl) -> None:
-    done = utl("restore", url(utl), "--prefix", "a/", "--bump-revision=0", "--data-dir", "new")
-    assert done.code == 0
+def test_restore_of_prefix_creates_kvorum_data_dir(utl: KvorumutlRunner) -> None:
+    result = utl(
+        "restore", get_archive_url(utl), "--prefix", "a/", "--bump-revision=0", "--data-dir", "new"
+    )
+    assert result.code == 0
     exported = utl("export", "new", "--leased", "--as=yaml").out
-    below = [key for key in HISTORY.states[-1] if key.startswith(b"a/")]
+    prefixed_keys = [key for key in HISTORY.states[-1] if key.startswith(b"a/")]
     assert [line[:3] for line in exported.splitlines() if line[:2] in ("a/", "b/")] == [
-        key.decode() for key in sorted(below)
+        key.decode() for key in sorted(prefixed_keys)
     ]
 
 
-def test_export_of_any_moment(utl: Kvorumutl) -> None:
-    done = utl("export", url(utl), "b/", "--at=25", "--relative")
-    expected = {key[2:]: value for key, value in free_values(25).items() if key[:2] == b"b/"}
-    found = json.loads(done.out)
-    assert found.keys() == {key.decode() for key in expected}
-    assert {key for key, value in found.items() if value == ""} == {
+def test_export_returns_keys_at_revision(utl: KvorumutlRunner) -> None:
+    result = utl("export", get_archive_url(utl), "b/", "--at=25", "--relative")
+    expected = {
+        key[2:]: value for key, value in get_unleased_values(25).items() if key[:2] == b"b/"
+    }
+    exported = json.loads(result.out)
+    assert exported.keys() == {key.decode() for key in expected}
+    assert {key for key, value in exported.items() if value == ""} == {
         key.decode() for key, value in expected.items() if not value
     }
 
 
 @pytest.mark.parametrize(
-    ("words", "error"),
+    ("args", "error"),
     [
         (("restore", "backup.db"), "Error: restore requires one archive"),
         (("restore", "s4://x"), "is not a valid archive URL"),
@@ -86,26 +90,32 @@ def test_export_of_any_moment(utl: Kvorumutl) -> None:
         (("export", "backup.db", "--at=5"), "--at requires an archive"),
     ],
 )
-def test_what_cannot_be(utl: Kvorumutl, words: tuple[str, ...], error: str) -> None:
-    done = utl(*(url(utl) if word == "URL" else word for word in words))
-    assert done.code != 0
-    assert error in done.error
-    assert {path.name for path in utl.folder.iterdir()} == {"archive", "changes", "full"}
+def test_invalid_arguments_fail_without_creating_files(
+    utl: KvorumutlRunner, args: tuple[str, ...], error: str
+) -> None:
+    result = utl(*(get_archive_url(utl) if arg == "URL" else arg for arg in args))
+    assert result.code != 0
+    assert error in result.error
+    assert {path.name for path in utl.directory.iterdir()} == {"archive", "changes", "full"}
 
 
-def test_a_full_backup_that_is_no_database(utl: Kvorumutl) -> None:
+def test_full_backup_with_invalid_database_is_rejected(utl: KvorumutlRunner) -> None:
     """Its name promises what is in it: whoever wrote it had nothing else."""
-    with packed(utl.folder / "full") as file:
+    with open_compressed_writer(utl.directory / "full") as file:
         file.write(b"no database" * 1000)
-    backup = Backup(HISTORY.cluster, HISTORY.timeline, BackupKind.FULL, HISTORY.last, time.time())
-    asyncio.run(Archive(url(utl)).save(backup, utl.folder / "full"))
+    backup = BackupObject(
+        HISTORY.cluster, HISTORY.timeline, BackupKind.FULL, HISTORY.last_revision, time.time()
+    )
+    asyncio.run(Archive(get_archive_url(utl)).upload_and_verify(backup, utl.directory / "full"))
     for command in ("export", "restore"):
-        done = utl(command, url(utl), *(("--data-dir", "new") if command == "restore" else ()))
-        assert done.code == 1
-        assert "bolt" in done.error, done.error
+        result = utl(
+            command, get_archive_url(utl), *(("--data-dir", "new") if command == "restore" else ())
+        )
+        assert result.code == 1
+        assert "bolt" in result.error, result.error
 
 
-def test_the_kit_writes_records_as_members_do() -> None:
+def test_synthetic_records_match_protobuf_encoding() -> None:
     for record in HISTORY.states[-1].values():
-        pair = mvccpb.KeyValue.FromString(record)
-        assert pair.SerializeToString(deterministic=True) == record
+        kv = mvccpb.KeyValue.FromString(record)
+        assert kv.SerializeToString(deterministic=True) == record

@@ -8,81 +8,91 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.commands.tools.ctl.backups import lines
+from kvorum.commands.tools.ctl.backups import format_backup_list
 from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.backup.archive import _reason
-from kvorum.sidecar.backup.contents import contents_of
-from kvorum.sidecar.backup.errors import FailedTest, NotCovered
-from kvorum.sidecar.backup.keeping import KeepRules, superfluous
-from kvorum.sidecar.backup.listing import look
-from kvorum.sidecar.backup.loading import BackupLoader
+from kvorum.sidecar.backup.archive import _extract_error_message
+from kvorum.sidecar.backup.contents import summarize_timelines
+from kvorum.sidecar.backup.errors import NoMatchingBackupError, VerificationError
+from kvorum.sidecar.backup.keeping import RetentionPolicy, find_expired_backups
+from kvorum.sidecar.backup.listing import list_backups
+from kvorum.sidecar.backup.loading import BackupDownloader
 from kvorum.sidecar.backup.names import BackupKind
-from kvorum.sidecar.backup.reading import hash_of, note_damage
-from kvorum.sidecar.backup.timelines import Timeline, timelines
-from tests.integration.sidecar.backup.histories import BEGAN, History
-from tests.integration.sidecar.backup.kept import Kept
+from kvorum.sidecar.backup.reading import download_and_hash, write_corruption_markers
+from kvorum.sidecar.backup.timelines import Timeline, group_into_timelines
+from tests.integration.sidecar.backup.histories import START_TIME, SyntheticHistory
+from tests.integration.sidecar.backup.kept import ArchiveFixture
 
-HISTORY = History(12)
+HISTORY = SyntheticHistory(12)
 FULL, CHANGES = BackupKind.FULL, BackupKind.CHANGES
 
 
-def damaged(folder: Path, *objects: tuple[BackupKind, int]) -> Kept:
+def make_corrupt_archive(directory: Path, *objects: tuple[BackupKind, int]) -> ArchiveFixture:
     """Return a tested archive with full backups at 10 and 40, and changes up to 20, 30, ... 60."""
-    kept = Kept(folder)
-    kept.save(HISTORY, (10, 40), 10)
+    storage = ArchiveFixture(directory)
+    storage.save_history(HISTORY, (10, 40), 10)
     for kind, number in objects:
-        path = kept.objects(kind)[number]
+        path = storage.list_files(kind)[number]
         path.write_bytes(path.read_bytes()[::-1])
-    timeline = timeline_of(kept)
-    with pytest.raises(FailedTest) as failure:
-        asyncio.run(hash_of(BackupLoader(kept.archive, kept.work), timeline, timeline.last, 0))
-    asyncio.run(note_damage(kept.archive, timeline, failure.value))
-    return kept
+    timeline = load_timeline(storage)
+    with pytest.raises(VerificationError) as failure:
+        asyncio.run(
+            download_and_hash(
+                BackupDownloader(storage.archive, storage.work_dir),
+                timeline,
+                timeline.last_revision,
+                0,
+            )
+        )
+    asyncio.run(write_corruption_markers(storage.archive, timeline, failure.value))
+    return storage
 
 
-def timeline_of(kept: Kept) -> Timeline:
-    [timeline] = timelines(asyncio.run(kept.listed()))
+def load_timeline(storage: ArchiveFixture) -> Timeline:
+    [timeline] = group_into_timelines(asyncio.run(storage.list_backups()))
     return timeline
 
 
-def described(kept: Kept) -> pb.BackupTimeline:
-    [found] = contents_of(asyncio.run(look(kept.archive)), time.time())
-    return found
+def summarize_archive(storage: ArchiveFixture) -> pb.BackupTimeline:
+    [summary] = summarize_timelines(asyncio.run(list_backups(storage.archive)), time.time())
+    return summary
 
 
 @pytest.mark.parametrize(
     ("objects", "first", "last"),
     [([(FULL, 1)], 10, 60), ([(CHANGES, 4)], 10, 50), ([(FULL, 1), (CHANGES, 1)], 10, 20)],
 )
-def test_what_is_offered_can_be_restored(
+def test_listed_range_is_restorable(
     tmp_path: Path, objects: list[tuple[BackupKind, int]], first: int, last: int
 ) -> None:
-    kept = damaged(tmp_path, *objects)
-    found = described(kept)
-    assert (found.begun, found.ended) == (1000 * (BEGAN + first), 1000 * (BEGAN + last))
-    assert (found.last, found.broken) == (last, last < HISTORY.last)
-    assert [full.damaged for full in found.fulls] == [(FULL, 1) in objects, False]
-    assert kept.state(last) == (last, HISTORY.states[last])
-    with pytest.raises(NotCovered):
-        kept.state(last + 1)
+    storage = make_corrupt_archive(tmp_path, *objects)
+    summary = summarize_archive(storage)
+    assert (summary.begun, summary.ended) == (
+        1000 * (START_TIME + first),
+        1000 * (START_TIME + last),
+    )
+    assert (summary.last, summary.broken) == (last, last < HISTORY.last_revision)
+    assert [full.damaged for full in summary.fulls] == [(FULL, 1) in objects, False]
+    assert storage.restore_keys(last) == (last, HISTORY.states[last])
+    with pytest.raises(NoMatchingBackupError):
+        storage.restore_keys(last + 1)
 
 
-def test_nothing_is_offered_without_an_intact_full_backup(tmp_path: Path) -> None:
-    found = described(damaged(tmp_path, (FULL, 0), (FULL, 1)))
-    text = "\n".join(lines(pb.BackupsResponse(timelines=[found])))
+def test_no_range_is_listed_without_intact_full_backup(tmp_path: Path) -> None:
+    summary = summarize_archive(make_corrupt_archive(tmp_path, (FULL, 0), (FULL, 1)))
+    text = "\n".join(format_backup_list(pb.BackupsResponse(timelines=[summary])))
     assert "any moment" not in text
     assert text.count("DAMAGED") == 2
 
 
-def test_a_damaged_backup_does_not_displace_an_intact_one(tmp_path: Path) -> None:
-    timeline = timeline_of(damaged(tmp_path, (FULL, 1)))
-    assert superfluous([timeline], KeepRules(5, ()), BEGAN + 60) == []
-    assert timeline.fulls[0] in superfluous(
-        [timeline._replace(notes=())], KeepRules(5, ()), BEGAN + 60
+def test_corrupt_backup_does_not_displace_intact_backup(tmp_path: Path) -> None:
+    timeline = load_timeline(make_corrupt_archive(tmp_path, (FULL, 1)))
+    assert find_expired_backups([timeline], RetentionPolicy(5, ()), START_TIME + 60) == []
+    assert timeline.fulls[0] in find_expired_backups(
+        [timeline._replace(corruption_markers=())], RetentionPolicy(5, ()), START_TIME + 60
     )
 
 
-def test_credentials_that_a_store_repeats_are_hidden(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_credentials_in_store_errors_are_redacted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "AKIAEXAMPLE")
     error = OSError("<Message>The key AKIAEXAMPLE is unknown</Message>")
-    assert _reason(error) == "The key (hidden) is unknown"
+    assert _extract_error_message(error) == "The key (hidden) is unknown"

@@ -6,85 +6,100 @@ from datetime import UTC, datetime
 
 import pytest
 
-from kvorum.sidecar.backup.contents import contents_of
-from kvorum.sidecar.backup.keeping import read_rules, superfluous
-from kvorum.sidecar.backup.listing import Listing
-from kvorum.sidecar.backup.names import Backup, BackupKind, new_timeline
-from kvorum.sidecar.backup.timelines import chain_to, timelines, twins
+from kvorum.sidecar.backup.contents import summarize_timelines
+from kvorum.sidecar.backup.keeping import find_expired_backups, parse_retention_policy
+from kvorum.sidecar.backup.listing import BackupListing
+from kvorum.sidecar.backup.names import BackupKind, BackupObject, generate_timeline_name
+from kvorum.sidecar.backup.timelines import (
+    detect_cluster_id_conflict,
+    find_restore_chain,
+    group_into_timelines,
+)
 
-DAY = 86400
+DAY_SECONDS = 86400
 NOW = int(datetime(2026, 12, 20, 10, tzinfo=UTC).timestamp())
 
 
-def history(days: int, ended: int = 0) -> list[Backup]:
+def make_backups(days: int, ended_days_ago: int = 0) -> list[BackupObject]:
     """A full backup each day at noon, and changes every six hours; a revision each second."""
-    begun = NOW - days * DAY
-    line = new_timeline(begun)
-    found = []
-    for time in range(begun, NOW - ended * DAY, DAY // 4):
-        if (time - begun) % DAY == 0:
-            found.append(Backup(1, line, BackupKind.FULL, time, time).named())
-        found.append(
-            Backup(1, line, BackupKind.CHANGES, time, time, max(begun, time - DAY // 4)).named()
+    start_time = NOW - days * DAY_SECONDS
+    timeline = generate_timeline_name(start_time)
+    backups = []
+    for time in range(start_time, NOW - ended_days_ago * DAY_SECONDS, DAY_SECONDS // 4):
+        if (time - start_time) % DAY_SECONDS == 0:
+            backups.append(BackupObject(1, timeline, BackupKind.FULL, time, time).with_new_name())
+        backups.append(
+            BackupObject(
+                1,
+                timeline,
+                BackupKind.CHANGES,
+                time,
+                time,
+                max(start_time, time - DAY_SECONDS // 4),
+            ).with_new_name()
         )
-    return found
+    return backups
 
 
-def kept(backups: list[Backup], text: str) -> list[Backup]:
-    rules = read_rules(text)
+def apply_retention(backups: list[BackupObject], policy: str) -> list[BackupObject]:
+    rules = parse_retention_policy(policy)
     assert rules is not None
-    gone = superfluous(timelines(backups), rules, NOW)
-    return [backup for backup in backups if backup not in gone]
+    expired = find_expired_backups(group_into_timelines(backups), rules, NOW)
+    return [backup for backup in backups if backup not in expired]
 
 
-def test_everything_for_two_days_and_then_one_of_each_day() -> None:
-    left = kept(history(400), "2d,30daily,12monthly")
-    fulls = [one for one in left if one.kind is BackupKind.FULL]
-    assert len(fulls) == 30 + 11  # the first of this month is one of the last 30
-    [line] = timelines(left)
-    for revision in range(NOW - 2 * DAY, line.last, 3600):
-        assert chain_to(line, revision).last >= revision
+def test_policy_keeps_all_recent_then_daily_and_monthly_backups() -> None:
+    retained = apply_retention(make_backups(400), "2d,30daily,12monthly")
+    full_backups = [backup for backup in retained if backup.kind is BackupKind.FULL]
+    assert len(full_backups) == 30 + 11  # the first of this month is one of the last 30
+    [timeline] = group_into_timelines(retained)
+    for revision in range(NOW - 2 * DAY_SECONDS, timeline.last_revision, 3600):
+        assert find_restore_chain(timeline, revision).last_revision >= revision
 
 
-def test_only_the_last_days_are_told_to_have_every_moment() -> None:
-    listing = Listing()
-    listing.signed = kept(history(400), "2d,30daily,12monthly")
-    [line] = contents_of(listing, NOW)
-    assert NOW - 4 * DAY < line.begun / 1000 <= NOW - 2 * DAY
-    assert len([full for full in line.fulls if full.time < line.begun]) > 30
+def test_summary_lists_only_recent_days_as_continuous() -> None:
+    listing = BackupListing()
+    listing.signed = apply_retention(make_backups(400), "2d,30daily,12monthly")
+    [timeline] = summarize_timelines(listing, NOW)
+    assert NOW - 4 * DAY_SECONDS < timeline.begun / 1000 <= NOW - 2 * DAY_SECONDS
+    assert len([full for full in timeline.fulls if full.time < timeline.begun]) > 30
 
 
-def test_the_last_backups_stay_whatever_their_age() -> None:
-    left = kept(history(400, ended=100), "2d")
-    assert [one.kind for one in left].count(BackupKind.FULL) == 1
-    [line] = timelines(left)
-    assert chain_to(line, line.last).last == max(one.last for one in left)
+def test_newest_backups_are_kept_regardless_of_age() -> None:
+    retained = apply_retention(make_backups(400, ended_days_ago=100), "2d")
+    assert [backup.kind for backup in retained].count(BackupKind.FULL) == 1
+    [timeline] = group_into_timelines(retained)
+    assert find_restore_chain(timeline, timeline.last_revision).last_revision == max(
+        backup.last for backup in retained
+    )
 
 
-def test_two_clusters_with_one_id_are_told_and_lose_nothing() -> None:
-    ours, theirs = history(9), history(9)
-    assert twins(timelines(ours)) == ""
-    assert "two clusters with the id 1 wrote to this archive" in twins(timelines(ours + theirs))
-    assert twins(timelines(ours + theirs), since=NOW) == ""
-    left = kept(ours + theirs, "2d,30daily")
-    assert len(left) == 2 * len(kept(ours, "2d,30daily"))
+def test_clusters_with_same_id_are_reported_and_both_retained() -> None:
+    first, second = make_backups(9), make_backups(9)
+    assert detect_cluster_id_conflict(group_into_timelines(first)) == ""
+    assert "two clusters with the id 1 wrote to this archive" in detect_cluster_id_conflict(
+        group_into_timelines(first + second)
+    )
+    assert detect_cluster_id_conflict(group_into_timelines(first + second), since=NOW) == ""
+    retained = apply_retention(first + second, "2d,30daily")
+    assert len(retained) == 2 * len(apply_retention(first, "2d,30daily"))
 
 
-def test_nothing_is_deleted_without_a_rule() -> None:
-    assert read_rules("") is None
+def test_empty_policy_disables_retention_and_invalid_policy_is_rejected() -> None:
+    assert parse_retention_policy("") is None
     with pytest.raises(ValueError, match="invalid rule"):
-        read_rules("2d,3hourly")
+        parse_retention_policy("2d,3hourly")
 
 
-def test_backups_dated_in_the_future_neither_count_nor_go() -> None:
+def test_future_dated_backups_are_neither_counted_nor_deleted() -> None:
     """Else a few objects with such names would take the place of all real backups."""
-    ours, line = history(400), new_timeline(NOW)
-    ahead = [
-        Backup(1, name, BackupKind.FULL, day, NOW + day * DAY).named()
+    backups, timeline = make_backups(400), generate_timeline_name(NOW)
+    future_backups = [
+        BackupObject(1, name, BackupKind.FULL, day, NOW + day * DAY_SECONDS).with_new_name()
         for day in range(1, 500)
-        for name in (line, ours[0].timeline)
+        for name in (timeline, backups[0].timeline)
     ]
-    assert kept(ours + ahead, "2d,30daily,12monthly") == [
-        *kept(ours, "2d,30daily,12monthly"),
-        *ahead,
+    assert apply_retention(backups + future_backups, "2d,30daily,12monthly") == [
+        *apply_retention(backups, "2d,30daily,12monthly"),
+        *future_backups,
     ]

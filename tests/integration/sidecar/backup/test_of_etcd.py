@@ -14,158 +14,172 @@ from typing import Any
 import pytest
 
 from kvorum.client.methods import TIME_TO_LIVE
-from kvorum.client.settings import Settings
+from kvorum.client.settings import ClientSettings
 from kvorum.commands.tools.ctl.streams import ClusterConnections
 from kvorum.common.net.urls import parse_url
-from kvorum.member.mvcc.revision import main_of
-from kvorum.sidecar.backup import client as module
+from kvorum.member.mvcc.revision import main_revision
+from kvorum.sidecar.backup import client as source_module
 from kvorum.sidecar.backup import taking
-from kvorum.sidecar.backup.client import ClientSource
+from kvorum.sidecar.backup.client import ClientBackupSource
 from kvorum.sidecar.backup.errors import BackupError
-from kvorum.sidecar.backup.taking import BackupPlan, Backups, TimelineEnd
-from tests.harness.embedded import Client, story
-from tests.harness.loops import until
-from tests.harness.member import QUICK, Member, MemberFactory
+from kvorum.sidecar.backup.taking import BackupSchedule, BackupScheduler, TimelineEnd
+from tests.harness.embedded import MemberClient, async_test
+from tests.harness.loops import poll_until
+from tests.harness.member import FAST_ELECTION_FLAGS, MemberFactory, MemberProcess
 from tests.harness.rpc import COMPACT, LEASE_GRANT
-from tests.integration.sidecar.backup.kept import Kept
-from tests.integration.sidecar.backup.writing import Writer, check
+from tests.integration.sidecar.backup.kept import ArchiveFixture
+from tests.integration.sidecar.backup.writing import RandomWriter, assert_revisions_restorable
 
 
 @pytest.fixture
-def etcd(new_etcd: Path, members: MemberFactory) -> Member:
-    return members(new_etcd, flags=QUICK).start()
+def etcd(etcd37_binary: Path, members: MemberFactory) -> MemberProcess:
+    return members(etcd37_binary, flags=FAST_ELECTION_FLAGS).start()
 
 
-def client_of(etcd: Member) -> Client:
+def create_client(etcd: MemberProcess) -> MemberClient:
     config: Any = SimpleNamespace(listen_client_urls=[SimpleNamespace(port=etcd.client_port)])
-    return Client(config)
+    return MemberClient(config)
 
 
 @asynccontextmanager
-async def source_of(etcd: Member) -> AsyncIterator[ClientSource]:
-    link = ClusterConnections(Settings((parse_url(f"http://{etcd.endpoint}"),)))
-    source = await ClientSource.open(link.transport, link.view, time.time)
+async def open_backup_source(etcd: MemberProcess) -> AsyncIterator[ClientBackupSource]:
+    connections = ClusterConnections(ClientSettings((parse_url(f"http://{etcd.endpoint}"),)))
+    source = await ClientBackupSource.connect(connections.transport, connections.view, time.time)
     try:
         yield source
     finally:
-        source.rest()
-        await link.transport.close()
+        source.stop_collecting()
+        await connections.transport.close()
 
 
 @asynccontextmanager
-async def backing_up(etcd: Member, kept: Kept) -> AsyncIterator[Backups]:
+async def run_backups(
+    etcd: MemberProcess, storage: ArchiveFixture
+) -> AsyncIterator[BackupScheduler]:
     """What `kvorumctl backup run` does."""
-    async with source_of(etcd) as source:
-        folder = kept.work / "waiting"
-        backups = Backups(source, kept.archive, BackupPlan(), folder=folder, unix_time=time.time)
-        running = asyncio.create_task(backups.run())
+    async with open_backup_source(etcd) as source:
+        directory = storage.work_dir / "waiting"
+        scheduler = BackupScheduler(
+            source, storage.archive, BackupSchedule(), directory=directory, unix_time=time.time
+        )
+        task = asyncio.create_task(scheduler.run())
         try:
-            yield backups
+            yield scheduler
         finally:
-            running.cancel()
-            await asyncio.wait((running,))
+            task.cancel()
+            await asyncio.wait((task,))
 
 
-async def until_saved(backups: Backups) -> None:
+async def wait_for_backup(scheduler: BackupScheduler) -> None:
     now = time.time()
-    await until(lambda: backups.state.newest > now and backups.state.full)
+    await poll_until(lambda: scheduler.state.complete_until > now and scheduler.state.last_full_at)
 
 
-@story
-async def test_every_revision_of_an_etcd(
-    etcd: Member, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@async_test
+async def test_any_etcd_revision_can_be_restored(
+    etcd: MemberProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(taking, "EVERY", 0.05)
-    kept, writer = Kept(tmp_path), Writer()
-    client = client_of(etcd)
+    monkeypatch.setattr(taking, "POLL_INTERVAL_SECONDS", 0.05)
+    storage, writer = ArchiveFixture(tmp_path), RandomWriter()
+    client = create_client(etcd)
     await writer.write(client, 5)
-    async with backing_up(etcd, kept) as backups:
-        await until_saved(backups)
-        first = writer.last
-        held = (await client.call(LEASE_GRANT, TTL=500)).ID
-        await writer.write(client, 30, lease=held)
-        await until_saved(backups)
-        await until(lambda: backups.state.tested or backups.state.damage)
-        assert not backups.state.damage
+    async with run_backups(etcd, storage) as scheduler:
+        await wait_for_backup(scheduler)
+        first = writer.last_revision
+        lease_id = (await client.call(LEASE_GRANT, TTL=500)).ID
+        await writer.write(client, 30, lease=lease_id)
+        await wait_for_backup(scheduler)
+        await poll_until(lambda: scheduler.state.last_verified_at or scheduler.state.corruption)
+        assert not scheduler.state.corruption
     # Whoever goes on finds the end of the archive, and that etcd still has what came since.
     await writer.write(client, 10)
-    async with backing_up(etcd, kept) as backups:
-        await until_saved(backups)
-    assert len({backup.timeline for backup in await kept.listed()}) == 1
-    later = [revision for revision in writer.seen if revision >= first]
-    await check(kept, writer, *random.sample(later, 9), writer.last)
-    assert (await kept.found())[2] == [held.to_bytes(8, "big")]
+    async with run_backups(etcd, storage) as scheduler:
+        await wait_for_backup(scheduler)
+    assert len({backup.timeline for backup in await storage.list_backups()}) == 1
+    revisions = [revision for revision in writer.states if revision >= first]
+    await assert_revisions_restorable(
+        storage, writer, *random.sample(revisions, 9), writer.last_revision
+    )
+    assert (await storage.restore())[2] == [lease_id.to_bytes(8, "big")]
     # A compaction leaves a gap, and a new timeline.
     await writer.write(client, 5)
-    await client.call(COMPACT, revision=writer.last)
+    await client.call(COMPACT, revision=writer.last_revision)
     await writer.write(client, 5)
-    async with backing_up(etcd, kept) as backups:
-        await until_saved(backups)
-    assert len({backup.timeline for backup in await kept.listed()}) == 2
-    await check(kept, writer, writer.last)
+    async with run_backups(etcd, storage) as scheduler:
+        await wait_for_backup(scheduler)
+    assert len({backup.timeline for backup in await storage.list_backups()}) == 2
+    await assert_revisions_restorable(storage, writer, writer.last_revision)
     await client.close()
 
 
 @pytest.mark.parametrize(
-    ("bounds", "delay_seconds"),
+    ("limits", "delay_seconds"),
     [({"PRESSING": 300_000, "MAX_PENDING": 400_000}, 0), ({"PATIENCE": 5.0}, 0.5)],
 )
-@story
-async def test_much_to_catch_up(
-    etcd: Member, monkeypatch: pytest.MonkeyPatch, bounds: dict[str, Any], delay_seconds: float
+@async_test
+async def test_source_catches_up_on_large_backlog(
+    etcd: MemberProcess,
+    monkeypatch: pytest.MonkeyPatch,
+    limits: dict[str, Any],
+    delay_seconds: float,
 ) -> None:
     """More than fits into memory, or than arrives within one timeout. etcd sends 1,000 revisions
     per response. A delay makes their total exceed the timeout, whatever the speed of etcd."""
-    read = module.Changes.read
+    read = source_module.WatchStream.read
 
-    async def delayed_read(changes: Any) -> Any:
+    async def read_with_delay(changes: Any) -> Any:
         await asyncio.sleep(delay_seconds)
         return await read(changes)
 
-    monkeypatch.setattr(module.Changes, "read", delayed_read)
-    for name, value in bounds.items():
-        monkeypatch.setattr(module, name, value)
-    client = client_of(etcd)
-    async with source_of(etcd) as source:
-        await source.follow(None)
-        taken = await source.take()
-        source.rest()
+    monkeypatch.setattr(source_module.WatchStream, "read", read_with_delay)
+    for name, value in limits.items():
+        monkeypatch.setattr(source_module, name, value)
+    client = create_client(etcd)
+    async with open_backup_source(etcd) as source:
+        await source.start_collecting(None)
+        batch = await source.take_changes()
+        source.stop_collecting()
         count = 15_000
         for _ in range(count // 500):
             await asyncio.gather(*(client.put(b"k", bytes(50)) for _ in range(500)))
-        await source.follow(TimelineEnd(taken.last, taken.mark))
-        found = [await source.take()]
-        while found[-1].more:
-            found.append(await source.take())
-    revisions = [main_of(item[0]) for one in found for items in one.items for item in items]
-    assert revisions == list(range(taken.last + 1, taken.last + 1 + count))
+        await source.start_collecting(TimelineEnd(batch.last, batch.revision_crc))
+        batches = [await source.take_changes()]
+        while batches[-1].has_more:
+            batches.append(await source.take_changes())
+    revisions = [
+        main_revision(item[0])
+        for later_batch in batches
+        for items in later_batch.iter_records
+        for item in items
+    ]
+    assert revisions == list(range(batch.last + 1, batch.last + 1 + count))
     await client.close()
 
 
-@story
-async def test_leases_of_changes_that_are_taken_again(
-    etcd: Member, monkeypatch: pytest.MonkeyPatch
+@async_test
+async def test_retried_batch_includes_its_leases(
+    etcd: MemberProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without its lease, a key that is restored would stay for ever."""
-    client = client_of(etcd)
-    async with source_of(etcd) as source:
-        await source.follow(None)
-        before = await source.take()
-        held = (await client.call(LEASE_GRANT, TTL=500)).ID
-        await client.put(b"a", b"b", lease=held)
+    client = create_client(etcd)
+    async with open_backup_source(etcd) as source:
+        await source.start_collecting(None)
+        before = await source.take_changes()
+        lease_id = (await client.call(LEASE_GRANT, TTL=500)).ID
+        await client.put(b"a", b"b", lease=lease_id)
 
-        ask = source._ask
+        real_call = source._send_request
 
-        async def fail(method: Any, request: Any) -> Any:
+        async def fail_ttl_requests(method: Any, request: Any) -> Any:
             if method is TIME_TO_LIVE:
                 raise BackupError("no answer")
-            return await ask(method, request)
+            return await real_call(method, request)
 
         with monkeypatch.context() as patched:
-            patched.setattr(source, "_ask", fail)
+            patched.setattr(source, "_send_request", fail_ttl_requests)
             with pytest.raises(BackupError, match="no answer"):
-                await source.take()
+                await source.take_changes()
         for _ in range(2):  # what was taken may also be lost on its way to the disk
-            await source.follow(TimelineEnd(before.last, before.mark))
-            assert [lease.id for lease in (await source.take()).leases] == [held]
+            await source.start_collecting(TimelineEnd(before.last, before.revision_crc))
+            assert [lease.id for lease in (await source.take_changes()).leases] == [lease_id]
     await client.close()

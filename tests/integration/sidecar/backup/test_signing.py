@@ -13,297 +13,350 @@ from typing import Any
 import pytest
 
 from kvorum.commands.tools import program
-from kvorum.commands.tools.utl.main import TOOL
+from kvorum.commands.tools.utl.main import ROOT_COMMAND
 from kvorum.sidecar.backup.archive import Archive
-from kvorum.sidecar.backup.contents import contents_of
+from kvorum.sidecar.backup.contents import summarize_timelines
 from kvorum.sidecar.backup.errors import BackupError
-from kvorum.sidecar.backup.keeping import read_rules
-from kvorum.sidecar.backup.listing import Listing, look, vouch
-from kvorum.sidecar.backup.names import Backup, BackupKind, new_timeline, stamp
+from kvorum.sidecar.backup.keeping import parse_retention_policy
+from kvorum.sidecar.backup.listing import BackupListing, list_backups, publish_key_endorsement
+from kvorum.sidecar.backup.names import (
+    BackupKind,
+    BackupObject,
+    format_compact_timestamp,
+    generate_timeline_name,
+)
 from kvorum.sidecar.backup.signing import SigningKey
-from kvorum.sidecar.backup.taking import BackupPlan, Backups
-from tests.integration.sidecar.backup.histories import BEGAN, History
+from kvorum.sidecar.backup.taking import BackupSchedule, BackupScheduler
+from tests.integration.sidecar.backup.histories import START_TIME, SyntheticHistory
 
-OURS, FORGED = History(21), History(22, revisions=80)
-FORGED.timeline = new_timeline(BEGAN + 1)
-DAY = 86400
-
-
-Capture = pytest.CaptureFixture[str]
+REAL_HISTORY, FORGED_HISTORY = SyntheticHistory(21), SyntheticHistory(22, revisions=80)
+FORGED_HISTORY.timeline = generate_timeline_name(START_TIME + 1)
+DAY_SECONDS = 86400
 
 
-class Scene:
+OutputCapture = pytest.CaptureFixture[str]
+
+
+class SignedArchiveFixture:
     """An archive with signed backups, and somebody who may add objects."""
 
-    def __init__(self, folder: Path, capture: Capture) -> None:
-        self.folder = folder
-        self.url = f"file://{folder}/archive"
-        self.key = SigningKey.open(folder / "signing.key")
+    def __init__(self, directory: Path, capture: OutputCapture) -> None:
+        self.directory = directory
+        self.url = f"file://{directory}/archive"
+        self.key = SigningKey.load_or_create(directory / "signing.key")
         self._capture = capture
 
-    def archive(self, signer: SigningKey | None = None) -> Archive:
-        archive = Archive(self.url, make=True)
+    def open_archive(self, signer: SigningKey | None = None) -> Archive:
+        archive = Archive(self.url, create=True)
         archive.signer = signer
         return archive
 
-    def save(self, history: History, signer: SigningKey | None = None) -> None:
+    def save_history(self, history: SyntheticHistory, signer: SigningKey | None = None) -> None:
         if signer is not None:
-            self.vouch(signer.public, signer)
-        asyncio.run(history.save(self.archive(signer), self.folder, (10, 40), 9))
+            self.endorse_key(signer.public_key, signer)
+        asyncio.run(history.save_backups(self.open_archive(signer), self.directory, (10, 40), 9))
 
-    def vouch(self, key: str, by: SigningKey) -> None:
-        asyncio.run(vouch(self.archive(), OURS.cluster, key, by))
+    def endorse_key(self, key: str, signer: SigningKey) -> None:
+        asyncio.run(publish_key_endorsement(self.open_archive(), REAL_HISTORY.cluster, key, signer))
 
-    def stranger(self) -> SigningKey:
-        return SigningKey.open(self.folder / "stranger.key")
+    def load_untrusted_key(self) -> SigningKey:
+        return SigningKey.load_or_create(self.directory / "stranger.key")
 
-    def objects(self) -> list[Path]:
+    def list_data_files(self) -> list[Path]:
         """Those with data."""
-        return [path for path in self.folder.glob("archive/*/*/*/*") if path.suffix == ".zst"]
+        return [path for path in self.directory.glob("archive/*/*/*/*") if path.suffix == ".zst"]
 
-    def genuine(self) -> set[str]:
-        return {one.name for one in asyncio.run(look(self.archive(), OURS.cluster)).signed}
+    def list_signed_names(self) -> set[str]:
+        return {
+            backup.name
+            for backup in asyncio.run(
+                list_backups(self.open_archive(), REAL_HISTORY.cluster)
+            ).signed
+        }
 
-    def export(self, *words: str) -> tuple[str, str]:
+    def run_export(self, *args: str) -> tuple[str, str]:
         """The keys that a restore finds, and what it says."""
         self._capture.readouterr()
-        program.main(TOOL, ["export", self.url, "--leased", *words])
+        program.main(ROOT_COMMAND, ["export", self.url, "--leased", *args])
         out, error = self._capture.readouterr()
         return out, error
 
 
 @pytest.fixture
-def scene(tmp_path: Path, capfd: Capture) -> Scene:
-    scene = Scene(tmp_path, capfd)
-    scene.save(OURS, scene.key)
-    return scene
+def storage(tmp_path: Path, capfd: OutputCapture) -> SignedArchiveFixture:
+    storage = SignedArchiveFixture(tmp_path, capfd)
+    storage.save_history(REAL_HISTORY, storage.key)
+    return storage
 
 
-def _unsigned_timeline(scene: Scene) -> None:
-    scene.save(FORGED)
+def _add_unsigned_timeline(storage: SignedArchiveFixture) -> None:
+    storage.save_history(FORGED_HISTORY)
 
 
-def _timeline_of_a_stranger(scene: Scene) -> None:
-    scene.save(FORGED, scene.stranger())
+def _add_timeline_with_untrusted_key(storage: SignedArchiveFixture) -> None:
+    storage.save_history(FORGED_HISTORY, storage.load_untrusted_key())
 
 
-def _backdated_timeline(scene: Scene) -> None:
-    scene.save(FORGED, scene.stranger())
-    for path in scene.folder.glob("archive/*/keys/*"):
-        if scene.stranger().public in path.name:
+def _add_timeline_with_backdated_key(storage: SignedArchiveFixture) -> None:
+    storage.save_history(FORGED_HISTORY, storage.load_untrusted_key())
+    for path in storage.directory.glob("archive/*/keys/*"):
+        if storage.load_untrusted_key().public_key in path.name:
             os.utime(path, (1, 1))
 
 
-def _voucher_without_the_key(scene: Scene) -> None:
-    stranger = scene.stranger()
-    scene.save(FORGED, stranger)
-    name = stranger.vouch(OURS.cluster, stranger.public)
+def _add_forged_endorsement(storage: SignedArchiveFixture) -> None:
+    untrusted = storage.load_untrusted_key()
+    storage.save_history(FORGED_HISTORY, untrusted)
+    name = untrusted.endorse_key(REAL_HISTORY.cluster, untrusted.public_key)
     asyncio.run(
-        scene.archive().write(
-            OURS.cluster, name.replace(f"-{stranger.public}-", f"-{scene.key.public}-"), b"{}"
+        storage.open_archive().write_object(
+            REAL_HISTORY.cluster,
+            name.replace(f"-{untrusted.public_key}-", f"-{storage.key.public_key}-"),
+            b"{}",
         )
     )
 
 
-def _changes_in_our_timeline(scene: Scene) -> None:
-    forged = History(23, revisions=80)
-    forged.timeline = OURS.timeline
-    scene.save(forged)
+def _add_forgeries_to_real_timeline(storage: SignedArchiveFixture) -> None:
+    forged = SyntheticHistory(23, revisions=80)
+    forged.timeline = REAL_HISTORY.timeline
+    storage.save_history(forged)
 
 
-def _dated_ahead(scene: Scene) -> None:
-    for path in scene.objects():
-        other = path.name.replace(stamp(BEGAN)[:8], "20990101")
-        path.with_name(other).write_bytes(path.read_bytes())
-    _unsigned_timeline(scene)
+def _add_future_dated_copies(storage: SignedArchiveFixture) -> None:
+    for path in storage.list_data_files():
+        future_name = path.name.replace(format_compact_timestamp(START_TIME)[:8], "20990101")
+        path.with_name(future_name).write_bytes(path.read_bytes())
+    _add_unsigned_timeline(storage)
 
 
-def _copies(change: Callable[[str], str]) -> Callable[[Scene], None]:
+def _make_similar_name_attack(
+    rename: Callable[[str], str],
+) -> Callable[[SignedArchiveFixture], None]:
     """Genuine objects under other names, with what somebody else has written."""
 
-    def attack(scene: Scene) -> None:
-        scene.save(FORGED)
-        other = next(path for path in scene.objects() if FORGED.timeline in str(path)).read_bytes()
-        for path in scene.objects():
-            copy = Path(change(str(path)))
-            if not copy.exists():
-                copy.parent.mkdir(parents=True, exist_ok=True)
-                copy.write_bytes(other)
+    def attack(storage: SignedArchiveFixture) -> None:
+        storage.save_history(FORGED_HISTORY)
+        forged_data = next(
+            path for path in storage.list_data_files() if FORGED_HISTORY.timeline in str(path)
+        ).read_bytes()
+        for path in storage.list_data_files():
+            target = Path(rename(str(path)))
+            if not target.exists():
+                target.parent.mkdir(parents=True, exist_ok=True)
+                target.write_bytes(forged_data)
 
     return attack
 
 
-def _other_last_character(name: str) -> str:
+def _change_signature_padding_bits(name: str) -> str:
     """Base64 that stands for the same signature."""
-    stem, dot, ending = name.partition(".db" if ".db" in name else ".pb")
-    return stem[:-1] + chr(ord(stem[-1]) + 1) + dot + ending
+    stem, dot, extension = name.partition(".db" if ".db" in name else ".pb")
+    return stem[:-1] + chr(ord(stem[-1]) + 1) + dot + extension
 
 
 @pytest.mark.parametrize(
     "attack",
     [
-        _unsigned_timeline,
-        _timeline_of_a_stranger,
-        _backdated_timeline,
-        _voucher_without_the_key,
-        _changes_in_our_timeline,
-        _dated_ahead,
-        _copies(_other_last_character),
-        _copies(lambda name: name.replace(OURS.timeline, new_timeline(BEGAN + 99))),
-        _copies(lambda name: name.replace("/00000000000000000", "/00000000000000001")),
-        _copies(lambda name: name.replace(f"{OURS.cluster:016x}", f"{OURS.cluster + 1:016x}")),
-        _copies(lambda name: name.replace("/full/", "/tests/")),
+        _add_unsigned_timeline,
+        _add_timeline_with_untrusted_key,
+        _add_timeline_with_backdated_key,
+        _add_forged_endorsement,
+        _add_forgeries_to_real_timeline,
+        _add_future_dated_copies,
+        _make_similar_name_attack(_change_signature_padding_bits),
+        _make_similar_name_attack(
+            lambda name: name.replace(
+                REAL_HISTORY.timeline, generate_timeline_name(START_TIME + 99)
+            )
+        ),
+        _make_similar_name_attack(
+            lambda name: name.replace("/00000000000000000", "/00000000000000001")
+        ),
+        _make_similar_name_attack(
+            lambda name: name.replace(
+                f"{REAL_HISTORY.cluster:016x}", f"{REAL_HISTORY.cluster + 1:016x}"
+            )
+        ),
+        _make_similar_name_attack(lambda name: name.replace("/full/", "/tests/")),
     ],
 )
 @pytest.mark.slow
-def test_who_may_add_objects_changes_nothing(scene: Scene, attack: Callable[[Scene], None]) -> None:
-    asked = ((), ("--at=33",), ("--signed-by", scene.key.public))
-    before = [scene.export(*words)[0] for words in asked]
+def test_added_objects_do_not_change_restore_result(
+    storage: SignedArchiveFixture, attack: Callable[[SignedArchiveFixture], None]
+) -> None:
+    arg_lists = ((), ("--at=33",), ("--signed-by", storage.key.public_key))
+    before = [storage.run_export(*args)[0] for args in arg_lists]
     assert len(set(before)) == 2
-    genuine = scene.genuine()
-    attack(scene)
-    assert scene.genuine() == genuine
-    assert [scene.export(*words)[0] for words in asked] == before
+    signed_names = storage.list_signed_names()
+    attack(storage)
+    assert storage.list_signed_names() == signed_names
+    assert [storage.run_export(*args)[0] for args in arg_lists] == before
 
 
-def test_what_only_unsigned_backups_have(scene: Scene) -> None:
-    scene.save(FORGED)
-    found, said = scene.export("--at=75")
-    assert not found
-    assert "can forge them. To use them anyway, add --unsigned" in said
-    found, said = scene.export("--at=75", "--unsigned")
-    assert found
-    assert "Warning: these backups are not signed" in said
-    assert scene.export("--at=55", "--unsigned")[0] == scene.export("--at=55")[0]
+def test_unsigned_backups_require_unsigned_flag(storage: SignedArchiveFixture) -> None:
+    storage.save_history(FORGED_HISTORY)
+    stdout, stderr = storage.run_export("--at=75")
+    assert not stdout
+    assert "can forge them. To use them anyway, add --unsigned" in stderr
+    stdout, stderr = storage.run_export("--at=75", "--unsigned")
+    assert stdout
+    assert "Warning: these backups are not signed" in stderr
+    assert storage.run_export("--at=55", "--unsigned")[0] == storage.run_export("--at=55")[0]
 
 
-def test_signed_changes_without_a_full_backup(tmp_path: Path, capfd: Capture) -> None:
+def test_signed_increments_on_unsigned_full_backup_require_flag(
+    tmp_path: Path, capfd: OutputCapture
+) -> None:
     """The members were upgraded, and lost before there was a full backup."""
-    scene = Scene(tmp_path, capfd)
-    scene.save(OURS)
-    scene.vouch(scene.key.public, scene.key)
-    history = History(21, revisions=70)
-    history.timeline = OURS.timeline
-    asyncio.run(history.save_changes(scene.archive(scene.key), tmp_path, 60, 70))
-    assert "there is no full backup yet. There are unsigned backups" in scene.export()[1]
-    found, said = scene.export("--unsigned")
-    assert found, said
+    storage = SignedArchiveFixture(tmp_path, capfd)
+    storage.save_history(REAL_HISTORY)
+    storage.endorse_key(storage.key.public_key, storage.key)
+    history = SyntheticHistory(21, revisions=70)
+    history.timeline = REAL_HISTORY.timeline
+    asyncio.run(
+        history.save_incremental_backup(storage.open_archive(storage.key), tmp_path, 60, 70)
+    )
+    assert "there is no full backup yet. There are unsigned backups" in storage.run_export()[1]
+    stdout, stderr = storage.run_export("--unsigned")
+    assert stdout, stderr
 
 
-def test_newer_backups_that_are_left_out_are_told(scene: Scene) -> None:
+def test_ignored_newer_backups_cause_warning(storage: SignedArchiveFixture) -> None:
     """They may be those of a member that still runs an earlier version."""
-    assert "Warning" not in scene.export()[1]
-    scene.save(FORGED)
-    assert "Warning: ignoring newer backups, up to " in scene.export()[1]
+    assert "Warning" not in storage.run_export()[1]
+    storage.save_history(FORGED_HISTORY)
+    assert "Warning: ignoring newer backups, up to " in storage.run_export()[1]
 
 
-def test_missing_ends_are_told(scene: Scene) -> None:
+def test_deleted_newest_backups_cause_warning(storage: SignedArchiveFixture) -> None:
     """Somebody has deleted the newest backups, but not the note that they were tested."""
-    test = Backup(OURS.cluster, OURS.timeline, BackupKind.TEST, OURS.last, BEGAN + OURS.last)
-    asyncio.run(scene.archive(scene.key).note(test, {}))
-    assert "Warning" not in scene.export()[1]
-    max(scene.folder.glob("archive/*/*/changes/*")).unlink()
-    found, said = scene.export()
-    assert found
-    assert f"the last test of this archive found revision {OURS.last}" in said
+    marker = BackupObject(
+        REAL_HISTORY.cluster,
+        REAL_HISTORY.timeline,
+        BackupKind.TEST,
+        REAL_HISTORY.last_revision,
+        START_TIME + REAL_HISTORY.last_revision,
+    )
+    asyncio.run(storage.open_archive(storage.key).write_json_marker(marker, {}))
+    assert "Warning" not in storage.run_export()[1]
+    max(storage.directory.glob("archive/*/*/changes/*")).unlink()
+    stdout, stderr = storage.run_export()
+    assert stdout
+    assert f"the last test of this archive found revision {REAL_HISTORY.last_revision}" in stderr
 
 
-def test_only_the_named_keys_count(scene: Scene) -> None:
-    stranger = scene.stranger().public
-    found, said = scene.export("--signed-by", stranger)
-    assert (found, "no backup in this archive is signed with the given key" in said) == ("", True)
-    assert "is not a valid public key" in scene.export("--signed-by=me")[1]
+def test_signed_by_accepts_only_given_keys(storage: SignedArchiveFixture) -> None:
+    untrusted = storage.load_untrusted_key().public_key
+    stdout, stderr = storage.run_export("--signed-by", untrusted)
+    assert (stdout, "no backup in this archive is signed with the given key" in stderr) == (
+        "",
+        True,
+    )
+    assert "is not a valid public key" in storage.run_export("--signed-by=me")[1]
 
 
-def test_one_key_is_enough_for_all_members(scene: Scene) -> None:
+def test_endorsed_keys_are_trusted(storage: SignedArchiveFixture) -> None:
     """Another member has taken over, and each knows the other one."""
-    other = scene.stranger()
-    scene.save(FORGED, other)
-    newest, _ = scene.export("--signed-by", other.public)
-    assert newest != scene.export()[0]
-    scene.vouch(other.public, scene.key)
-    for words in ((), ("--signed-by", scene.key.public)):
-        assert scene.export(*words)[0] == newest
+    other_key = storage.load_untrusted_key()
+    storage.save_history(FORGED_HISTORY, other_key)
+    newest, _ = storage.run_export("--signed-by", other_key.public_key)
+    assert newest != storage.run_export()[0]
+    storage.endorse_key(other_key.public_key, storage.key)
+    for args in ((), ("--signed-by", storage.key.public_key)):
+        assert storage.run_export(*args)[0] == newest
 
 
-def test_backups_from_before_there_were_signatures(tmp_path: Path, capfd: Capture) -> None:
-    scene = Scene(tmp_path, capfd)
-    scene.save(OURS)
-    found, said = scene.export("--at=33")
-    assert found
-    assert "Warning: these backups are not signed" in said
+def test_entirely_unsigned_archive_is_exported_with_warning(
+    tmp_path: Path, capfd: OutputCapture
+) -> None:
+    storage = SignedArchiveFixture(tmp_path, capfd)
+    storage.save_history(REAL_HISTORY)
+    stdout, stderr = storage.run_export("--at=33")
+    assert stdout
+    assert "Warning: these backups are not signed" in stderr
 
 
-def test_a_clock_that_was_ahead_for_a_while(scene: Scene) -> None:
+def test_future_dated_increments_are_used_only_to_reach_later_ones(
+    storage: SignedArchiveFixture,
+) -> None:
     """What was written meanwhile is needed on the way to what came later."""
-    history = History(24, revisions=90)
-    history.timeline = OURS.timeline
-    archive = scene.archive(scene.key)
+    history = SyntheticHistory(24, revisions=90)
+    history.timeline = REAL_HISTORY.timeline
+    archive = storage.open_archive(storage.key)
 
-    async def save() -> None:
-        for after, last, ahead in ((60, 70, 50 * 365 * DAY), (70, 80, 0), (80, 90, 50 * 365 * DAY)):
-            saved = await history.save_changes(archive, scene.folder, after, last)
+    async def save_increments() -> None:
+        for after, last, skew in (
+            (60, 70, 50 * 365 * DAY_SECONDS),
+            (70, 80, 0),
+            (80, 90, 50 * 365 * DAY_SECONDS),
+        ):
+            saved = await history.save_incremental_backup(archive, storage.directory, after, last)
             await archive.delete([saved])
-            await archive.save(
-                saved._replace(time=saved.time + ahead, name=""), scene.folder / "changes"
+            await archive.upload_and_verify(
+                saved._replace(time=saved.time + skew, name=""), storage.directory / "changes"
             )
 
-    asyncio.run(save())
-    found, said = scene.export()
-    assert "up to revision 90, because they are dated in the future" in said
-    assert found == scene.export("--at=80")[0] != scene.export("--at=90")[0]
+    asyncio.run(save_increments())
+    stdout, stderr = storage.run_export()
+    assert "up to revision 90, because they are dated in the future" in stderr
+    assert stdout == storage.run_export("--at=80")[0] != storage.run_export("--at=90")[0]
 
 
 @pytest.mark.parametrize(("rules", "days_ahead", "count"), [("1d,9daily", 0, 5), ("3d", 90, 4)])
-def test_only_signed_backups_push_signed_ones_out(
+def test_only_signed_backups_displace_signed_backups(
     tmp_path: Path, rules: str, days_ahead: int, count: int
 ) -> None:
     """And a member whose clock is ahead does not take all of them for old."""
-    now, archive = 0.0, Archive(f"file://{tmp_path}/archive", make=True)
-    archive.signer = SigningKey.open(tmp_path / "signing.key")
-    line = new_timeline(BEGAN)
+    now, archive = 0.0, Archive(f"file://{tmp_path}/archive", create=True)
+    archive.signer = SigningKey.load_or_create(tmp_path / "signing.key")
+    timeline = generate_timeline_name(START_TIME)
 
-    async def add(days: range, signer: SigningKey | None) -> set[str]:
+    async def add_backups(days: range, signer: SigningKey | None) -> set[str]:
         archive.signer, names = signer, set()
         for day in days:
-            time = int(now - day * DAY - (0 if signer else 60))
-            backup = Backup(1, line, BackupKind.FULL, 10_000 - day, time)
-            names.add((await archive.save(backup, tmp_path / "source")).name)
+            time = int(now - day * DAY_SECONDS - (0 if signer else 60))
+            backup = BackupObject(1, timeline, BackupKind.FULL, 10_000 - day, time)
+            names.add((await archive.upload_and_verify(backup, tmp_path / "source")).name)
         return names
 
-    async def tidy() -> None:
+    async def check_retention() -> None:
         nonlocal now
         (tmp_path / "source").write_bytes(b"data")
         now, signer = (tmp_path / "source").stat().st_mtime, archive.signer
-        ours = await add(range(5), signer)
-        theirs = await add(range(60), SigningKey.open(tmp_path / "other.key"))
-        await add(range(60), None)
+        trusted = await add_backups(range(5), signer)
+        untrusted = await add_backups(range(60), SigningKey.load_or_create(tmp_path / "other.key"))
+        await add_backups(range(60), None)
         archive.signer = signer
-        plan = BackupPlan(keep=read_rules(rules))
+        plan = BackupSchedule(retention=parse_retention_policy(rules))
         source: Any = SimpleNamespace(cluster=1)
-        clock = now + days_ahead * DAY
-        await Backups(source, archive, plan, folder=tmp_path, unix_time=lambda: clock)._tidy()
-        listing = await look(archive, 1)
-        left = {one.name for one in listing.signed}
-        assert left <= ours
-        assert len(left) == count
-        unsigned = {one.name for one in listing.unsigned}
-        assert theirs < unsigned
-        assert len(unsigned - theirs) < 12
+        clock = now + days_ahead * DAY_SECONDS
+        await BackupScheduler(
+            source, archive, plan, directory=tmp_path, unix_time=lambda: clock
+        )._delete_expired_backups()
+        listing = await list_backups(archive, 1)
+        retained = {backup.name for backup in listing.signed}
+        assert retained <= trusted
+        assert len(retained) == count
+        unsigned = {backup.name for backup in listing.unsigned}
+        assert untrusted < unsigned
+        assert len(unsigned - untrusted) < 12
 
-    asyncio.run(tidy())
+    asyncio.run(check_retention())
 
 
-def test_many_made_up_timelines_are_not_all_shown() -> None:
-    listing = Listing()
+def test_summary_limits_number_of_forged_timelines() -> None:
+    listing = BackupListing()
     listing.unsigned = [
-        Backup(1, new_timeline(BEGAN), BackupKind.FULL, 5, BEGAN + day).named()
+        BackupObject(
+            1, generate_timeline_name(START_TIME), BackupKind.FULL, 5, START_TIME + day
+        ).with_new_name()
         for day in range(3000)
     ]
-    assert len(contents_of(listing, BEGAN + DAY)) < 1000
+    assert len(summarize_timelines(listing, START_TIME + DAY_SECONDS)) < 1000
 
 
-def test_keys_of_openssl(tmp_path: Path) -> None:
+def test_only_ed25519_openssl_keys_are_accepted(tmp_path: Path) -> None:
     for kind, error in (
         ("ed25519", ""),
         ("x25519", "not contain an Ed25519 key"),
@@ -316,10 +369,10 @@ def test_keys_of_openssl(tmp_path: Path) -> None:
             subprocess.run(command, check=True)
         if error:
             with pytest.raises(BackupError, match=error):
-                SigningKey.read(path)
+                SigningKey.load(path)
             continue
         command = ["openssl", "pkey", "-in", str(path), "-pubout", "-outform", "DER"]
         public = subprocess.run(command, check=True, capture_output=True).stdout
-        assert SigningKey.read(path).public == public[-32:].hex()
+        assert SigningKey.load(path).public_key == public[-32:].hex()
     with pytest.raises(BackupError, match="No such file"):
-        SigningKey.read(tmp_path / "none")
+        SigningKey.load(tmp_path / "none")

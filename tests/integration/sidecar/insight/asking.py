@@ -7,31 +7,33 @@ from typing import TypeVar
 import grpc
 from google.protobuf.message import Message
 
-from kvorum import Client, Full
+from kvorum import Client, QuotaExceeded
 from kvorum.common.pb import insightpb as pb
 from kvorum.testing import Member
 
-M = TypeVar("M", bound=Message)
+ResponseT = TypeVar("ResponseT", bound=Message)
 
 
-def ask(member: Member, method: str, request: Message, answer: type[M]) -> M:
+def call_insight(
+    member: Member, method: str, request: Message, response_type: type[ResponseT]
+) -> ResponseT:
     """The answer of one member."""
     with grpc.insecure_channel(member.endpoint) as channel:
         call = channel.unary_unary(f"/insightpb.Insight/{method}")
-        return answer.FromString(call(request.SerializeToString(), timeout=30))
+        return response_type.FromString(call(request.SerializeToString(), timeout=30))
 
 
-def reports(member: Member) -> dict[str, pb.MemberReport]:
+def fetch_member_reports(member: Member) -> dict[str, pb.MemberReport]:
     """What a member knows of all, by name."""
-    found = ask(member, "Members", pb.MembersRequest(), pb.MembersResponse)
-    return {report.name: report for report in found.members}
+    response = call_insight(member, "Members", pb.MembersRequest(), pb.MembersResponse)
+    return {report.name: report for report in response.members}
 
 
-def fill(db: Client) -> None:
+def fill_database(db: Client) -> None:
     """Write until the database is full."""
     for number in range(100):
         try:
             db.put(f"k{number}", "x" * 100_000)
-        except Full:
+        except QuotaExceeded:
             return
     raise AssertionError("there is no quota")

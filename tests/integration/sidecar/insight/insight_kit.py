@@ -5,20 +5,22 @@ from __future__ import annotations
 from typing import Any
 
 from kvorum.member.api.methods import METHODS
-from tests.harness.embedded import Client
-from tests.harness.rpc import Rpc
+from tests.harness.embedded import MemberClient
+from tests.harness.rpc import RpcMethod
 
-SERVICE = "insightpb.Insight"
-QUESTIONS = [rpc for rpc in METHODS.values() if rpc.service == SERVICE and rpc.name != "Visit"]
+INSIGHT_SERVICE = "insightpb.Insight"
+QUERY_METHODS = [
+    rpc for rpc in METHODS.values() if rpc.service == INSIGHT_SERVICE and rpc.name != "Visit"
+]
 """The methods of the service that ask something."""
 
 
-def insight(name: str) -> Rpc:
+def get_insight_rpc(name: str) -> RpcMethod:
     """A method of the service."""
     rpc = METHODS[f"/insightpb.Insight/{name}"]
-    return Rpc(rpc.path, rpc.request, rpc.response)
+    return RpcMethod(rpc.path, rpc.request, rpc.response)
 
 
-async def ask(client: Client, method: str, **fields: Any) -> Any:
+async def call_insight(client: MemberClient, method: str, **fields: Any) -> Any:
     """The answer to a question."""
-    return await client.call(insight(method), **fields)
+    return await client.call(get_insight_rpc(method), **fields)

@@ -5,27 +5,27 @@ from __future__ import annotations
 from typing import Any, Final
 
 from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.rules.diagnosis import diagnose
-from kvorum.sidecar.insight.rules.scene import Scene
+from kvorum.sidecar.insight.rules.diagnosis import diagnose_cluster
+from kvorum.sidecar.insight.rules.scene import ClusterState
 
-NOW: Final = 1_797_800_000_000
-DAY: Final = 86_400_000
+NOW_MS: Final = 1_797_800_000_000
+DAY_MS: Final = 86_400_000
 GIB: Final = 1 << 30
-SERVICE: Final = pb.Launch(by=pb.Launch.SYSTEMD, name="kvorum")
+SYSTEMD_LAUNCH: Final = pb.Launch(by=pb.Launch.SYSTEMD, name="kvorum")
 
 
-def member(name: str, **fields: Any) -> pb.MemberReport:
+def make_report(name: str, **fields: Any) -> pb.MemberReport:
     """One that is well, but for what is said otherwise. The first one leads."""
-    number = int(name[1:])
-    sound: dict[str, Any] = {
-        "id": number,
+    member_id = int(name[1:])
+    defaults: dict[str, Any] = {
+        "id": member_id,
         "name": name,
-        "state": pb.MemberReport.LEADER if number == 1 else pb.MemberReport.FOLLOWER,
+        "state": pb.MemberReport.LEADER if member_id == 1 else pb.MemberReport.FOLLOWER,
         "leader": 1,
-        "last_heard": NOW,
+        "last_heard": NOW_MS,
         "version": "3.7.1",
         "release": "kvorum 0.9.2",
-        "started": NOW - DAY,
+        "started": NOW_MS - DAY_MS,
         "committed": 9000,
         "applied": 9000,
         "behind": 0,
@@ -40,41 +40,45 @@ def member(name: str, **fields: Any) -> pb.MemberReport:
         "calls": 400.0,
         "cpu": 0.3,
     }
-    return pb.MemberReport(**(sound | fields))
+    return pb.MemberReport(**(defaults | fields))
 
 
-def knowing(alarm: str, *of: int) -> pb.MemberReport:
+def make_leader_with_alarms(alarm: str, *member_ids: int) -> pb.MemberReport:
     """The leader, which knows of alarms for the members with these IDs."""
-    alarms = [pb.Alarm(member=one, name=alarm) for one in of]
-    return member("n1", log_index=9000, cluster_alarms=alarms)
+    alarms = [pb.Alarm(member=member_id, name=alarm) for member_id in member_ids]
+    return make_report("n1", log_index=9000, cluster_alarms=alarms)
 
 
-def silent(name: str, why: str = "connection refused", **fields: Any) -> pb.MemberReport:
-    number = int(name[1:])
-    heard: dict[str, Any] = {"last_heard": NOW - 60_000 * number, "launch": SERVICE}
-    return pb.MemberReport(id=number, name=name, silence=why, **(heard | fields))
+def make_unresponsive_report(
+    name: str, reason: str = "connection refused", **fields: Any
+) -> pb.MemberReport:
+    member_id = int(name[1:])
+    defaults: dict[str, Any] = {"last_heard": NOW_MS - 60_000 * member_id, "launch": SYSTEMD_LAUNCH}
+    return pb.MemberReport(id=member_id, name=name, silence=reason, **(defaults | fields))
 
 
-def scene(*members: pb.MemberReport, **more: Any) -> Scene:
+def make_cluster_state(*members: pb.MemberReport, **kwargs: Any) -> ClusterState:
     """Three members that are well, unless there are others."""
-    return Scene(members or [member(name) for name in ("n1", "n2", "n3")], NOW, 77, **more)
+    return ClusterState(
+        members or [make_report(name) for name in ("n1", "n2", "n3")], NOW_MS, 77, **kwargs
+    )
 
 
-def look(*members: pb.MemberReport, **more: Any) -> pb.DiagnoseResponse:
-    return diagnose(scene(*members, **more))
+def diagnose_members(*members: pb.MemberReport, **kwargs: Any) -> pb.DiagnoseResponse:
+    return diagnose_cluster(make_cluster_state(*members, **kwargs))
 
 
-def found(rule: str, *members: pb.MemberReport, **more: Any) -> list[pb.Finding]:
+def get_findings(rule: str, *members: pb.MemberReport, **kwargs: Any) -> list[pb.Finding]:
     """What a rule finds, whatever the others do."""
-    response = look(*members, **more)
-    return [one for one in (*response.findings, *response.next) if one.rule == rule]
+    response = diagnose_members(*members, **kwargs)
+    return [finding for finding in (*response.findings, *response.next) if finding.rule == rule]
 
 
-def plain(text: str) -> str:
+def normalize_spaces(text: str) -> str:
     """A text with usual spaces."""
     return text.replace("\xa0", " ")
 
 
-def said(finding: pb.Finding) -> str:
+def format_finding(finding: pb.Finding) -> str:
     """Fault and figures."""
-    return plain(f"{finding.fault} {finding.figures}".strip())
+    return normalize_spaces(f"{finding.fault} {finding.figures}".strip())

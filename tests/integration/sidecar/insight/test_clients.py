@@ -7,84 +7,92 @@ from pathlib import Path
 from typing import Any
 
 from kvorum.embed import Member
-from kvorum.member.server.sidecar.requests import AT_A_TIME, MAX_WAITING
-from kvorum.sidecar.insight.questions import Question
-from tests.harness.embedded import serving, story
-from tests.harness.loops import until
-from tests.harness.observing import insight_of
-from tests.harness.users import checking_users
-from tests.integration.sidecar.insight.insight_kit import QUESTIONS, ask, insight
+from kvorum.member.server.sidecar.requests import MAX_CONCURRENT_REQUESTS, MAX_QUEUED_REQUESTS
+from kvorum.sidecar.insight.questions import InsightHandler
+from tests.harness.embedded import async_test, run_embedded_member
+from tests.harness.loops import poll_until
+from tests.harness.observing import get_sidecar_insight
+from tests.harness.users import run_member_with_auth
+from tests.integration.sidecar.insight.insight_kit import (
+    QUERY_METHODS,
+    call_insight,
+    get_insight_rpc,
+)
 
 
-class Slow(Question):
+class GatedHandler(InsightHandler):
     """Answers when the test says so, and counts how many wait for it."""
 
-    working = 0
+    active = 0
 
-    def __init__(self, former: Question, response: Any, gate: asyncio.Event) -> None:
-        super().__init__(former.insight)
-        self.request = former.request  # type: ignore[misc]
+    def __init__(self, original: InsightHandler, response: Any, gate: asyncio.Event) -> None:
+        super().__init__(original.insight)
+        self.request_type = original.request_type  # type: ignore[misc]
         self.response, self.gate = response, gate
 
-    async def here(self, request: Any) -> Any:
-        Slow.working += 1
+    async def handle_local(self, request: Any) -> Any:
+        GatedHandler.active += 1
         await self.gate.wait()
-        Slow.working -= 1
+        GatedHandler.active -= 1
         return self.response()
 
 
-async def slow_down(member: Member, *rpcs: Any) -> asyncio.Event:
+async def block_handlers(member: Member, *rpcs: Any) -> asyncio.Event:
     """Have these questions answered only after the event."""
-    questions, gate = (await insight_of(member))._questions, asyncio.Event()
+    handlers, gate = (await get_sidecar_insight(member))._handlers, asyncio.Event()
     for rpc in rpcs:
-        questions[rpc.name] = Slow(questions[rpc.name], rpc.response, gate)
+        handlers[rpc.name] = GatedHandler(handlers[rpc.name], rpc.response, gate)
     return gate
 
 
-@story
-async def test_all_methods_stand_in_one_queue(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (member, client):
-        gate = await slow_down(member, *QUESTIONS)
-        calls = [asyncio.create_task(ask(client, rpc.name)) for rpc in QUESTIONS * 3]
-        queue = member.server.insight._places._waiting
-        await until(lambda: len(queue) + Slow.working == len(calls))
-        assert Slow.working == AT_A_TIME
+@async_test
+async def test_all_methods_share_one_queue(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (member, client):
+        gate = await block_handlers(member, *QUERY_METHODS)
+        calls = [asyncio.create_task(call_insight(client, rpc.name)) for rpc in QUERY_METHODS * 3]
+        queue = member.server.insight._limiter._waiting
+        await poll_until(lambda: len(queue) + GatedHandler.active == len(calls))
+        assert GatedHandler.active == MAX_CONCURRENT_REQUESTS
         gate.set()
         await asyncio.gather(*calls)
-        assert Slow.working == 0
+        assert GatedHandler.active == 0
 
 
-@story
-async def test_only_so_many_may_wait(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (member, client):
-        gate = await slow_down(member, next(rpc for rpc in QUESTIONS if rpc.name == "Space"))
-        most = AT_A_TIME + MAX_WAITING
-        calls = [asyncio.create_task(ask(client, "Space")) for _ in range(most + 10)]
-        await until(lambda: sum(call.done() for call in calls) == 10)
+@async_test
+async def test_requests_beyond_queue_limit_are_rejected(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (member, client):
+        gate = await block_handlers(
+            member, next(rpc for rpc in QUERY_METHODS if rpc.name == "Space")
+        )
+        capacity = MAX_CONCURRENT_REQUESTS + MAX_QUEUED_REQUESTS
+        calls = [asyncio.create_task(call_insight(client, "Space")) for _ in range(capacity + 10)]
+        await poll_until(lambda: sum(call.done() for call in calls) == 10)
         gate.set()
-        found = await asyncio.gather(*calls, return_exceptions=True)
-        refused = [one for one in found if isinstance(one, BaseException)]
-        assert len(refused) == 10
-        assert "too many requests" in str(refused[0])
+        results = await asyncio.gather(*calls, return_exceptions=True)
+        rejected = [result for result in results if isinstance(result, BaseException)]
+        assert len(rejected) == 10
+        assert "too many requests" in str(rejected[0])
 
 
-@story
-async def test_whatever_users_without_a_role_ask_is_gathered_once(tmp_path: Path) -> None:
-    async with checking_users(tmp_path) as site:
-        roleless = await site.client("roleless")
-        await roleless.call(insight("Events"))
-        known = await insight_of(site.member)
-        question: Any = known._questions["Events"]
-        gathered, gather = 0, question.here
+@async_test
+async def test_users_without_roles_share_cached_response(tmp_path: Path) -> None:
+    async with run_member_with_auth(tmp_path) as server:
+        roleless = await server.login("roleless")
+        await roleless.call(get_insight_rpc("Events"))
+        service = await get_sidecar_insight(server.member)
+        handler: Any = service._handlers["Events"]
+        call_count, original = 0, handler.handle_local
 
-        async def here(request: Any) -> Any:
-            nonlocal gathered
-            gathered += 1
-            return await gather(request)
+        async def counting_handle(request: Any) -> Any:
+            nonlocal call_count
+            call_count += 1
+            return await original(request)
 
-        question.here = here
-        known._overviews["Events", False]._ended = float("inf")  # the clock stands still
-        many = (roleless.call(insight("Events"), since=number) for number in range(50))
-        answers = await asyncio.gather(*many)
-        assert gathered == 0
-        assert answers[0].events == answers[-1].events
+        handler.handle_local = counting_handle
+        service._public_responses["Events", False]._finished_at = float(
+            "inf"
+        )  # the clock stands still
+        calls = (roleless.call(get_insight_rpc("Events"), since=number) for number in range(50))
+        responses = await asyncio.gather(*calls)
+        assert call_count == 0
+        assert responses[0].events == responses[-1].events

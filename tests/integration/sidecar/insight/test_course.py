@@ -5,71 +5,82 @@ from __future__ import annotations
 import pytest
 
 from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.diagnose import REMEMBERED, Course
-from kvorum.sidecar.insight.rules.diagnosis import AFTER
-from tests.integration.sidecar.insight.scenes import NOW, found, member, silent
+from kvorum.sidecar.insight.diagnose import RESOLVED_RETENTION_MS, FindingHistory
+from kvorum.sidecar.insight.rules.diagnosis import RESOLVED_TEXTS
+from tests.integration.sidecar.insight.scenes import (
+    NOW_MS,
+    get_findings,
+    make_report,
+    make_unresponsive_report,
+)
 
 
-def late(behind: int = 3900) -> list[pb.Finding]:
-    return found("behind", member("n1"), member("n2", behind=behind), member("n3"))
+def make_lag_findings(behind: int = 3900) -> list[pb.Finding]:
+    return get_findings(
+        "behind", make_report("n1"), make_report("n2", behind=behind), make_report("n3")
+    )
 
 
-def test_what_was_there_at_the_first_look_has_begun_nobody_knows_when() -> None:
-    course = Course()
-    assert not course.follow(late(), NOW)[0].HasField("since")
-    assert not course.follow(late(5000), NOW + 1000)[0].HasField("since")
+def test_finding_in_first_diagnosis_has_no_start_time() -> None:
+    history = FindingHistory()
+    assert not history.update(make_lag_findings(), NOW_MS)[0].HasField("since")
+    assert not history.update(make_lag_findings(5000), NOW_MS + 1000)[0].HasField("since")
 
 
-def test_what_is_new_has_begun_now() -> None:
-    course = Course()
-    course.follow([], NOW)
-    assert course.follow(late(), NOW + 1000)[0].since == NOW + 1000
-    assert course.follow(late(5000), NOW + 2000)[0].since == NOW + 1000
+def test_new_finding_starts_when_first_seen() -> None:
+    history = FindingHistory()
+    history.update([], NOW_MS)
+    assert history.update(make_lag_findings(), NOW_MS + 1000)[0].since == NOW_MS + 1000
+    assert history.update(make_lag_findings(5000), NOW_MS + 2000)[0].since == NOW_MS + 1000
 
 
-def test_what_has_ended_stays_a_minute() -> None:
-    course = Course()
-    course.follow(late(), NOW)
-    [ended] = course.follow([], NOW + 1000)
-    assert (ended.fault, ended.severity) == ("n2 has caught up.", pb.SOUND)
-    assert ended.ended == NOW + 1000
+def test_resolved_finding_is_kept_for_one_minute() -> None:
+    history = FindingHistory()
+    history.update(make_lag_findings(), NOW_MS)
+    [resolved] = history.update([], NOW_MS + 1000)
+    assert (resolved.fault, resolved.severity) == ("n2 has caught up.", pb.SOUND)
+    assert resolved.ended == NOW_MS + 1000
     step = 10_000
-    for moment in range(NOW + step, NOW + REMEMBERED + 1000, step):
-        assert course.follow([], moment) == [ended]
-    assert course.follow([], NOW + REMEMBERED + 1000) == []
+    for now in range(NOW_MS + step, NOW_MS + RESOLVED_RETENTION_MS + 1000, step):
+        assert history.update([], now) == [resolved]
+    assert history.update([], NOW_MS + RESOLVED_RETENTION_MS + 1000) == []
 
 
-def test_what_comes_back_has_not_ended() -> None:
-    course = Course()
-    course.follow(late(), NOW)
-    course.follow([], NOW + 1000)
-    [finding] = course.follow(late(), NOW + 2000)
+def test_recurring_finding_is_no_longer_resolved() -> None:
+    history = FindingHistory()
+    history.update(make_lag_findings(), NOW_MS)
+    history.update([], NOW_MS + 1000)
+    [finding] = history.update(make_lag_findings(), NOW_MS + 2000)
     assert finding.severity == pb.WARNING
 
 
-def test_nobody_knows_how_a_silent_member_is() -> None:
-    course = Course()
-    course.follow(late(), NOW)
-    gone = found("silent", member("n1"), silent("n2"), member("n3"))
-    assert [one.rule for one in course.follow(gone, NOW + 1000)] == ["silent"]
+def test_findings_of_unresponsive_member_are_not_reported_as_resolved() -> None:
+    history = FindingHistory()
+    history.update(make_lag_findings(), NOW_MS)
+    unresponsive = get_findings(
+        "silent", make_report("n1"), make_unresponsive_report("n2"), make_report("n3")
+    )
+    assert [finding.rule for finding in history.update(unresponsive, NOW_MS + 1000)] == ["silent"]
 
 
-def test_nobody_has_looked_for_long() -> None:
-    course = Course()
-    course.follow(late(), NOW)
-    assert course.follow([], NOW + 3_600_000) == []
+def test_history_is_discarded_after_long_gap() -> None:
+    history = FindingHistory()
+    history.update(make_lag_findings(), NOW_MS)
+    assert history.update([], NOW_MS + 3_600_000) == []
 
 
-@pytest.mark.parametrize("rule", [name for name, text in AFTER.items() if text])
-def test_no_resolved_finding_has_a_blank_for_a_name(rule: str) -> None:
-    course = Course()
-    course.follow([pb.Finding(rule=rule, fault="It is broken.")], 1000)
-    [ended] = course.follow([], 2000)
-    assert "{" not in AFTER[rule] or ended.fault != AFTER[rule].format(member="", address="")
+@pytest.mark.parametrize("rule", [name for name, text in RESOLVED_TEXTS.items() if text])
+def test_resolved_finding_never_has_blank_name(rule: str) -> None:
+    history = FindingHistory()
+    history.update([pb.Finding(rule=rule, fault="It is broken.")], 1000)
+    [resolved] = history.update([], 2000)
+    assert "{" not in RESOLVED_TEXTS[rule] or resolved.fault != RESOLVED_TEXTS[rule].format(
+        member="", address=""
+    )
 
 
 @pytest.mark.parametrize("names", [("", "n1"), ("n1", "")])
-def test_a_disk_is_not_fast_again_while_it_is_slow(names: tuple[str, str]) -> None:
-    course = Course()
-    course.follow([pb.Finding(rule="slow-disk", member=names[0])], 1000)
-    assert len(course.follow([pb.Finding(rule="slow-disk", member=names[1])], 2000)) == 1
+def test_slow_disk_is_not_resolved_when_only_its_scope_changes(names: tuple[str, str]) -> None:
+    history = FindingHistory()
+    history.update([pb.Finding(rule="slow-disk", member=names[0])], 1000)
+    assert len(history.update([pb.Finding(rule="slow-disk", member=names[1])], 2000)) == 1

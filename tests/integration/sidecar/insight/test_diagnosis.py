@@ -10,122 +10,128 @@ import pytest
 
 from kvorum import Client
 from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.traffic_past import Sender, Usage
+from kvorum.sidecar.insight.traffic_past import TrafficSource, TrafficUsage
 from kvorum.testing import Cluster, Member
 from kvorum.testing.members import Factory
-from tests.harness.embedded import serving, story
-from tests.harness.observing import insight_of
+from tests.harness.embedded import async_test, run_embedded_member
+from tests.harness.observing import get_sidecar_insight
 from tests.harness.rpc import RANGE
 from tests.harness.wait import wait_for
-from tests.integration.sidecar.insight.asking import ask, fill
+from tests.integration.sidecar.insight.asking import call_insight, fill_database
 
 
-def diagnosis(member: Member) -> pb.DiagnoseResponse:
-    return ask(member, "Diagnose", pb.DiagnoseRequest(), pb.DiagnoseResponse)
+def fetch_diagnosis(member: Member) -> pb.DiagnoseResponse:
+    return call_insight(member, "Diagnose", pb.DiagnoseRequest(), pb.DiagnoseResponse)
 
 
-def finding(asked: Member, rule: str, *, of: str = "", ended: bool = False) -> pb.Finding:
-    """What a rule finds, as soon as it does. ``of`` is the member that has the fault."""
+def wait_for_finding(
+    member: Member, rule: str, *, member_name: str = "", ended: bool = False
+) -> pb.Finding:
+    """What a rule finds, as soon as it does. ``member_name`` is the member that has the fault."""
 
-    def look() -> pb.Finding | None:
-        for one in diagnosis(asked).findings:
-            if one.rule == rule and of in ("", one.member) and one.HasField("ended") is ended:
-                return one
+    def poll() -> pb.Finding | None:
+        for finding in fetch_diagnosis(member).findings:
+            if (
+                finding.rule == rule
+                and member_name in ("", finding.member)
+                and finding.HasField("ended") is ended
+            ):
+                return finding
         return None
 
-    return wait_for(look, rule)
+    return wait_for(poll, rule)
 
 
 @pytest.mark.slow
-def test_a_member_that_is_killed_and_comes_back(kvorum_cluster: Cluster) -> None:
-    left, killed, other = kvorum_cluster.members
-    diagnosis(left)
+def test_member_failures_and_recovery_are_diagnosed(kvorum_cluster: Cluster) -> None:
+    survivor, killed, other = kvorum_cluster.members
+    fetch_diagnosis(survivor)
     killed.kill()
-    silent = finding(left, "silent", of=killed.name)
-    assert silent.fault == f"{killed.name} is not responding."
+    unresponsive = wait_for_finding(survivor, "silent", member_name=killed.name)
+    assert unresponsive.fault == f"{killed.name} is not responding."
     # On a busy machine even a refusal can take longer than the question may.
     reasons = "Connection refused", "No response within 1 s"
-    assert silent.figures.startswith(
-        tuple(f"{why}. If another member fails, writes will stop." for why in reasons)
+    assert unresponsive.figures.startswith(
+        tuple(f"{reason}. If another member fails, writes will stop." for reason in reasons)
     )
-    assert silent.HasField("since")
-    assert diagnosis(left).facts[pb.Fact.FAILURES].answer == "Cannot survive a failure"
+    assert unresponsive.HasField("since")
+    assert fetch_diagnosis(survivor).facts[pb.Fact.FAILURES].answer == "Cannot survive a failure"
 
     other.pause()
-    wait_for(lambda: diagnosis(left).facts[0].severity == pb.FAILING, "verdict")
-    lost = finding(left, "no-majority")
+    wait_for(lambda: fetch_diagnosis(survivor).facts[0].severity == pb.FAILING, "verdict")
+    no_majority = wait_for_finding(survivor, "no-majority")
     pairs = "m1 or m2", "m1 or m3", "m2 or m3"
-    assert lost.figures.startswith(tuple(f"Start {pair} again." for pair in pairs))
-    assert diagnosis(left).facts[pb.Fact.WRITES].answer == "Writes are refused"
+    assert no_majority.figures.startswith(tuple(f"Start {pair} again." for pair in pairs))
+    assert fetch_diagnosis(survivor).facts[pb.Fact.WRITES].answer == "Writes are refused"
 
     other.resume()
     killed.restart()
-    assert finding(left, "no-majority", ended=True).fault == "Writes work again."
-    assert diagnosis(left).facts[pb.Fact.WRITES].severity == pb.SOUND
+    assert wait_for_finding(survivor, "no-majority", ended=True).fault == "Writes work again."
+    assert fetch_diagnosis(survivor).facts[pb.Fact.WRITES].severity == pb.SOUND
 
 
 @pytest.mark.slow
-def test_the_odd_disk(kvorum_cluster: Cluster) -> None:
+def test_single_slow_disk_is_diagnosed(kvorum_cluster: Cluster) -> None:
     slow = kvorum_cluster.members[1]
     slow.slow_disk(0.25)
     db = Client(kvorum_cluster.members[0].endpoint)
 
-    def look() -> pb.Finding | None:
+    def poll() -> pb.Finding | None:
         db.put("a", "b")
-        found = diagnosis(kvorum_cluster.members[0]).findings
-        return next((one for one in found if one.rule == "slow-disk"), None)
+        findings = fetch_diagnosis(kvorum_cluster.members[0]).findings
+        return next((finding for finding in findings if finding.rule == "slow-disk"), None)
 
-    found = wait_for(look, "slow disk")
-    assert found.member == slow.name
-    assert found.command == f"kvorumctl member replace {slow.name}"
+    slow_disk = wait_for(poll, "slow disk")
+    assert slow_disk.member == slow.name
+    assert slow_disk.command == f"kvorumctl member replace {slow.name}"
 
 
-def test_a_full_database(kvorum_factory: Factory) -> None:
+def test_full_database_is_diagnosed(kvorum_factory: Factory) -> None:
     with kvorum_factory.member(quota_backend_bytes=1 << 20) as member:
-        fill(Client(member.endpoint))
-        assert finding(member, "full").severity == pb.FAILING
+        fill_database(Client(member.endpoint))
+        assert wait_for_finding(member, "full").severity == pb.FAILING
 
         # The size is known from the last commit, and there may have been room then.
         def is_full() -> bool:
-            return finding(member, "full").command.startswith("kvorumctl compaction ")
+            return wait_for_finding(member, "full").command.startswith("kvorumctl compaction ")
 
         wait_for(is_full, "advice on what to do with a full database")
 
 
 @pytest.mark.slow
-@story
-async def test_a_flood(tmp_path: Path) -> None:
+@async_test
+async def test_request_flood_is_diagnosed(tmp_path: Path) -> None:
     """Somebody who has asked once a second for an hour does so as fast as he can."""
-    async with serving(tmp_path) as (member, client):
-        insight = await insight_of(member)
-        now = int(insight.known.unix_time())
+    async with run_embedded_member(tmp_path) as (member, client):
+        insight = await get_sidecar_insight(member)
+        now = int(insight.context.unix_time())
         for start in range(now - now % 60 - 3600, now - 120, 60):
-            usage = Usage()
+            usage = TrafficUsage()
             usage.calls = 60.0
-            sender = Sender("", "127.0.0.1", "Range", b"/app/a")
-            insight.traffic.past.add(start, 60, {sender: usage}, ())
-        found: list[pb.Finding] = []
-        while not found:
+            sender = TrafficSource("", "127.0.0.1", "Range", b"/app/a")
+            insight.traffic.history.add(start, 60, {sender: usage}, ())
+        findings: list[pb.Finding] = []
+        while not findings:
             await asyncio.gather(*(client.call(RANGE, key=b"/app/a") for _ in range(1000)))
-            await insight_of(member)
-            answer: pb.DiagnoseResponse = await insight.ask("Diagnose", pb.DiagnoseRequest())
-            found = [one for one in answer.findings if one.rule == "flood"]
-        assert found[0].address == "127.0.0.1"
-        assert "Consider a watch." in found[0].figures
+            await get_sidecar_insight(member)
+            response: pb.DiagnoseResponse = await insight.query("Diagnose", pb.DiagnoseRequest())
+            findings = [finding for finding in response.findings if finding.rule == "flood"]
+        assert findings[0].address == "127.0.0.1"
+        assert "Consider a watch." in findings[0].figures
 
 
-@story
-async def test_the_verdict_does_not_wait_for_statistics(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (member, _):
-        insight: Any = await insight_of(member)
-        ask, over = insight.ask, asyncio.Event()
+@async_test
+async def test_diagnosis_does_not_wait_for_statistics(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (member, _):
+        insight: Any = await get_sidecar_insight(member)
+        handle, released = insight.query, asyncio.Event()
 
-        async def busy(method: str, request: object) -> object:
+        async def handle_slowly(method: str, request: object) -> object:
             if method in ("Traffic", "Space"):
-                await over.wait()
-            return await ask(method, request)
+                await released.wait()
+            return await handle(method, request)
 
-        insight.ask = busy
-        answer = await asyncio.wait_for(ask("Diagnose", pb.DiagnoseRequest()), 10)
-        over.set()
-        assert answer.facts[pb.Fact.WRITES].answer == "Writes work"
+        insight.query = handle_slowly
+        response = await asyncio.wait_for(handle("Diagnose", pb.DiagnoseRequest()), 10)
+        released.set()
+        assert response.facts[pb.Fact.WRITES].answer == "Writes work"

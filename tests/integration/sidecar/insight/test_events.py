@@ -13,85 +13,87 @@ from kvorum.common.types import MemberID
 from kvorum.embed import Member as Embedded
 from kvorum.member.membership import ClusterMember
 from kvorum.sidecar.insight import events
-from kvorum.sidecar.insight.event_list import EventsQuestion, merged
-from kvorum.sidecar.insight.others import Heard
+from kvorum.sidecar.insight.event_list import EventsHandler, deduplicate_events
+from kvorum.sidecar.insight.others import PeerResult
 from kvorum.testing import Cluster, Member
-from tests.harness.embedded import serving, story
-from tests.harness.observing import insight_of
+from tests.harness.embedded import async_test, run_embedded_member
+from tests.harness.observing import get_sidecar_insight
 from tests.harness.rpc import ALARM, COMPACT, DELETE_RANGE, PUT, TXN
-from tests.harness.users import auth
+from tests.harness.users import auth_rpc
 from tests.harness.wait import wait_for
-from tests.integration.sidecar.insight.asking import ask
+from tests.integration.sidecar.insight.asking import call_insight
 
 
-async def texts(member: Embedded) -> list[str]:
-    return [event.text for event in (await insight_of(member)).events.events]
+async def get_event_texts(member: Embedded) -> list[str]:
+    return [event.text for event in (await get_sidecar_insight(member)).events.events]
 
 
-def puts(names: list[str]) -> list[Any]:
+def make_put_ops(names: list[str]) -> list[Any]:
     return [
         etcdpb.RequestOp(request_put=etcdpb.PutRequest(key=name.encode(), value=b"x"))
         for name in names
     ]
 
 
-def test_the_numbers_are_those_of_the_messages() -> None:
-    kinds = (events.MEMBERS, events.KEYS, events.USERS, events.SPACE)
+def test_constants_match_protobuf_enums() -> None:
+    kinds = (events.KIND_MEMBERS, events.KIND_KEYS, events.KIND_USERS, events.KIND_SPACE)
     assert kinds == (pb.Event.MEMBERS, pb.Event.KEYS, pb.Event.USERS, pb.Event.SPACE)
-    severities = (events.SOUND, events.WARNING, events.FAILING)
+    severities = (events.SEVERITY_OK, events.SEVERITY_WARNING, events.SEVERITY_FAILING)
     assert severities == (pb.SOUND, pb.WARNING, pb.FAILING)
 
 
-@story
-async def test_many_keys(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (member, client):
-        begin = len(await texts(member))
-        await client.call(TXN, success=puts([f"/app/{n}/a" for n in range(12)]))
+@async_test
+async def test_only_bulk_writes_and_deletes_are_logged(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (member, client):
+        initial_count = len(await get_event_texts(member))
+        await client.call(TXN, success=make_put_ops([f"/app/{n}/a" for n in range(12)]))
         await client.call(DELETE_RANGE, key=b"/app/", range_end=b"/app0")
         # Few keys, one after the other, are nothing.
         for number in range(20):
             await client.call(PUT, key=b"/b/%d" % number)
-        await client.call(TXN, success=puts([f"/b/{n}" for n in range(5)]))
-        assert (await texts(member))[begin:] == [
+        await client.call(TXN, success=make_put_ops([f"/b/{n}" for n in range(5)]))
+        assert (await get_event_texts(member))[initial_count:] == [
             "12 keys under /app/ were written",
             "12 keys under /app/ were deleted",
         ]
 
 
-@story
+@async_test
 @pytest.mark.interpreted_only  # with a clock of its own
-async def test_who_goes_on_does_still_the_same(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (member, client):
-        begin = len(await texts(member))
+async def test_repeated_bulk_writes_are_merged_into_one_event(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (member, client):
+        initial_count = len(await get_event_texts(member))
         now = 1_797_800_000.0
         member.server.reporter._unix_time = lambda: now
         for _ in range(70):
             now += 50
-            await client.call(TXN, success=puts([f"/app/{n}" for n in range(100)]))
+            await client.call(TXN, success=make_put_ops([f"/app/{n}" for n in range(100)]))
         # Once an hour it is told anew.
-        assert (await texts(member))[begin:] == ["7,000 keys under /app/ were written"]
+        assert (await get_event_texts(member))[initial_count:] == [
+            "7,000 keys under /app/ were written"
+        ]
         for _ in range(10):
             now += 50
-            await client.call(TXN, success=puts([f"/app/{n}" for n in range(100)]))
-        assert len(await texts(member)) == begin + 2
+            await client.call(TXN, success=make_put_ops([f"/app/{n}" for n in range(100)]))
+        assert len(await get_event_texts(member)) == initial_count + 2
 
 
-@story
-async def test_users_alarms_and_compactions(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (member, client):
-        assert {"m became leader", "m started"} <= set(await texts(member))
-        begin = len(await texts(member))
-        await client.call(auth("UserAdd"), name="deploy", options={"no_password": True})
-        await client.call(auth("RoleAdd"), name="prod-write")
-        await client.call(auth("UserGrantRole"), user="deploy", role="prod-write")
-        await client.error(auth("UserGrantRole"), user="deploy", role="none")
+@async_test
+async def test_user_changes_alarms_and_compactions_are_logged(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (member, client):
+        assert {"m became leader", "m started"} <= set(await get_event_texts(member))
+        initial_count = len(await get_event_texts(member))
+        await client.call(auth_rpc("UserAdd"), name="deploy", options={"no_password": True})
+        await client.call(auth_rpc("RoleAdd"), name="prod-write")
+        await client.call(auth_rpc("UserGrantRole"), user="deploy", role="prod-write")
+        await client.expect_error(auth_rpc("UserGrantRole"), user="deploy", role="none")
         await client.call(PUT, key=b"a")
         await client.call(PUT, key=b"a")
         await client.call(COMPACT, revision=2)
-        identity = member.server.id
+        member_id = member.server.id
         for action in (etcdpb.AlarmRequest.ACTIVATE, etcdpb.AlarmRequest.DEACTIVATE):
-            await client.call(ALARM, action=action, memberID=identity, alarm=etcdpb.NOSPACE)
-        assert (await texts(member))[begin:] == [
+            await client.call(ALARM, action=action, memberID=member_id, alarm=etcdpb.NOSPACE)
+        assert (await get_event_texts(member))[initial_count:] == [
             "User deploy was added",
             "Role prod-write was added",
             "Role prod-write was granted to user deploy",
@@ -101,82 +103,88 @@ async def test_users_alarms_and_compactions(tmp_path: Path) -> None:
         ]
 
 
-@story
-async def test_a_member_that_was_never_started_is_called_by_its_id(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (member, _):
-        new = Heard(ClusterMember(MemberID(0xAB), ()), silence="connection refused")
-        question = EventsQuestion(await insight_of(member))
-        found = question.together(pb.EventsRequest(), pb.EventsResponse(), [new])
-        assert isinstance(found, pb.EventsResponse)
-        assert [one.name for one in found.silent] == ["ab"]
+@async_test
+async def test_unstarted_member_is_identified_by_id(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (member, _):
+        peer_result = PeerResult(ClusterMember(MemberID(0xAB), ()), error="connection refused")
+        handler = EventsHandler(await get_sidecar_insight(member))
+        response = handler.merge_peer_results(
+            pb.EventsRequest(), pb.EventsResponse(), [peer_result]
+        )
+        assert isinstance(response, pb.EventsResponse)
+        assert [peer.name for peer in response.silent] == ["ab"]
 
 
-def asked(member: Member, **fields: Any) -> pb.EventsResponse:
-    return ask(member, "Events", pb.EventsRequest(**fields), pb.EventsResponse)
+def fetch_events(member: Member, **fields: Any) -> pb.EventsResponse:
+    return call_insight(member, "Events", pb.EventsRequest(**fields), pb.EventsResponse)
 
 
 @pytest.mark.slow
-def test_all_members_tell_of_an_event_and_it_is_told_once(kvorum_cluster: Cluster) -> None:
-    former = kvorum_cluster.leader()
-    other = next(member for member in kvorum_cluster.members if member is not former)
-    former.kill()
+def test_event_seen_by_several_members_is_reported_once(kvorum_cluster: Cluster) -> None:
+    old_leader = kvorum_cluster.leader()
+    other = next(member for member in kvorum_cluster.members if member is not old_leader)
+    old_leader.kill()
     leader = kvorum_cluster.leader()
 
-    def election() -> list[pb.Event] | None:
-        found = asked(other).events
-        return [one for one in found if one.text.startswith(f"{leader.name} became")] or None
+    def find_election_events() -> list[pb.Event] | None:
+        all_events = fetch_events(other).events
+        return [
+            event for event in all_events if event.text.startswith(f"{leader.name} became")
+        ] or None
 
-    [event] = wait_for(election, "election")
+    [event] = wait_for(find_election_events, "election")
     assert event.text.startswith(
-        f"{leader.name} became leader because {former.name} did not respond"
+        f"{leader.name} became leader because {old_leader.name} did not respond"
     )
 
-    former.restart()
+    old_leader.restart()
 
-    def from_all() -> pb.EventsResponse | None:
+    def fetch_from_all_members() -> pb.EventsResponse | None:
         """A sidecar that has just started may need more than a second for its first response."""
-        response = asked(other)
+        response = fetch_events(other)
         return None if response.silent else response
 
-    found = wait_for(from_all, "events of all members")
-    started = [one.text for one in found.events if one.text == f"{former.name} started"]
+    combined = wait_for(fetch_from_all_members, "events of all members")
+    started = [
+        event.text for event in combined.events if event.text == f"{old_leader.name} started"
+    ]
     assert len(started) == 2
-    times = [one.time for one in found.events]
+    times = [event.time for event in combined.events]
     assert times == sorted(times, reverse=True)
-    assert len(asked(other, limit=2).events) == 2
-    assert not asked(other, since=times[0] + 600_000).events
+    assert len(fetch_events(other, limit=2).events) == 2
+    assert not fetch_events(other, since=times[0] + 600_000).events
 
 
-def test_one_knows_more_and_another_was_first() -> None:
-    seen = [
+def test_merged_event_has_earliest_time_and_most_detailed_text() -> None:
+    reported = [
         pb.Event(time=5, id="term 7", text="n1 became leader because n3 did not respond"),
         pb.Event(time=9, id="term 8", text="n2 became leader"),
         pb.Event(time=3, id="term 7", text="n1 became leader"),
     ]
-    found = merged(seen)
-    assert [(one.time, one.text[:2]) for one in found] == [(9, "n2"), (3, "n1")]
-    assert found[1].text.endswith("did not respond")
+    unique = deduplicate_events(reported)
+    assert [(event.time, event.text[:2]) for event in unique] == [(9, "n2"), (3, "n1")]
+    assert unique[1].text.endswith("did not respond")
 
 
-@story
-async def test_a_disk_that_becomes_slow_and_quick_again(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (member, _):
-        insight = await insight_of(member)
-        begin = len(await texts(member))
+@async_test
+async def test_disk_slowdown_and_recovery_are_logged(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (member, _):
+        insight = await get_sidecar_insight(member)
+        initial_count = len(await get_event_texts(member))
 
-        def pass_looks(seconds: float, count: int) -> None:
+        def run_disk_checks(seconds: float, count: int) -> None:
             for _ in range(count):
                 for _ in range(20):
-                    insight.pulse.syncs.observe(seconds)
-                insight._disk_watch.look()
-                insight.pulse.syncs.end_slice()
+                    insight.health.fsync_latency.observe(seconds)
+                insight._slow_disk_detector.poll()
+                insight.health.fsync_latency.rotate_histogram()
 
-        pass_looks(0.005, 3)
-        pass_looks(0.3, 1)
-        pass_looks(0.005, 3)
-        assert (await texts(member))[begin:] == []
-        pass_looks(0.3, 3)
-        [slow] = (await texts(member))[begin:]
+        run_disk_checks(0.005, 3)
+        run_disk_checks(0.3, 1)
+        run_disk_checks(0.005, 3)
+        assert (await get_event_texts(member))[initial_count:] == []
+        run_disk_checks(0.3, 3)
+        [slow] = (await get_event_texts(member))[initial_count:]
         assert slow.startswith("m's log sync time rose from 5 ms to ")
-        pass_looks(0.005, events.QUICK_LOOKS)
-        assert (await texts(member))[-1] == "m's log sync time is back to 5 ms"
+        run_disk_checks(0.005, events.FAST_POLLS_TO_RECOVER)
+        assert (await get_event_texts(member))[-1] == "m's log sync time is back to 5 ms"

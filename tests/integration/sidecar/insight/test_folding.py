@@ -6,12 +6,18 @@ import random
 
 import pytest
 
-from kvorum.sidecar.insight.folding import Amount, common, fold, outstanding, parent
-from tests.harness.seeds import session_seed
+from kvorum.sidecar.insight.folding import (
+    ScalarSum,
+    find_dominant_prefix,
+    get_parent_prefix,
+    merge_smallest_totals,
+    select_top_prefixes,
+)
+from tests.harness.seeds import get_session_seed
 
 
 @pytest.mark.parametrize(
-    ("name", "above"),
+    ("name", "expected"),
     [
         (b"/app/sessions/9f31c2", b"/app/sessions/"),
         (b"/app/sessions/", b"/app/"),
@@ -28,55 +34,60 @@ from tests.harness.seeds import session_seed
         (b"\xff\xfe", b"\xff"),
     ],
 )
-def test_the_next_shorter_prefix(name: bytes, above: bytes | None) -> None:
-    assert parent(name) == above
+def test_parent_is_next_shorter_prefix(name: bytes, expected: bytes | None) -> None:
+    assert get_parent_prefix(name) == expected
 
 
-def _keys(chance: random.Random) -> bytes:
+def _make_random_key(rng: random.Random) -> bytes:
     """Few prefixes with much in them, among very many with little."""
     heavy = (b"/app/sessions/%d", b"/registry/events/ns%d/x", b"t\x00\x00\x07%d", b"jobs:%d")
-    if chance.random() < 0.7:
-        return chance.choice(heavy) % chance.randrange(100_000)
-    return b"/noise/%d/%d" % (chance.randrange(10_000), chance.randrange(10))
+    if rng.random() < 0.7:
+        return rng.choice(heavy) % rng.randrange(100_000)
+    return b"/noise/%d/%d" % (rng.randrange(10_000), rng.randrange(10))
 
 
-def test_what_is_folded_stays_in_the_sum_of_its_prefix() -> None:
-    seed = session_seed()
-    chance = random.Random(seed)
+def test_merged_keys_still_count_toward_their_prefix() -> None:
+    seed = get_session_seed()
+    rng = random.Random(seed)
     naive: dict[bytes, float] = {}
-    sums: dict[bytes, Amount] = {}
+    totals: dict[bytes, ScalarSum] = {}
     for _ in range(30_000):
-        key, size = _keys(chance), chance.randrange(1, 100)
+        key, size = _make_random_key(rng), rng.randrange(1, 100)
         naive[key] = naive.get(key, 0) + size
-        sums.setdefault(key, Amount(0)).size += size
-        if len(sums) > 512:
-            fold(sums, 256, parent)
-    whole = sum(naive.values())
-    assert sum(one.size for one in sums.values()) == pytest.approx(whole)
+        totals.setdefault(key, ScalarSum(0)).size += size
+        if len(totals) > 512:
+            merge_smallest_totals(totals, 256, get_parent_prefix)
+    grand_total = sum(naive.values())
+    assert sum(amount.size for amount in totals.values()) == pytest.approx(grand_total)
     for prefix in (b"/app/sessions/", b"/registry/events/", b"/noise/", b"jobs:"):
-        truth = sum(size for key, size in naive.items() if key.startswith(prefix))
-        found = sum(one.size for name, one in sums.items() if name.startswith(prefix))
+        expected = sum(size for key, size in naive.items() if key.startswith(prefix))
+        actual = sum(amount.size for name, amount in totals.items() if name.startswith(prefix))
         # Only what had hardly begun when it was folded is counted for a shorter prefix.
-        assert truth * 0.98 <= found <= truth, f"{prefix!r}, seed {seed}"
+        assert expected * 0.98 <= actual <= expected, f"{prefix!r}, seed {seed}"
 
 
-def test_a_sum_without_a_wider_name_stays() -> None:
-    sums = {b"a/1": Amount(1), b"b/1": Amount(2), b"c": Amount(3)}
-    fold(sums, 0, parent)
-    assert {name: one.size for name, one in sums.items()} == {b"": 6}
+def test_total_without_parent_prefix_is_kept() -> None:
+    totals = {b"a/1": ScalarSum(1), b"b/1": ScalarSum(2), b"c": ScalarSum(3)}
+    merge_smallest_totals(totals, 0, get_parent_prefix)
+    assert {name: amount.size for name, amount in totals.items()} == {b"": 6}
 
 
-def test_the_outstanding_ones_are_prefixes_or_keys_that_outweigh_their_neighbours() -> None:
+def test_top_prefixes_include_keys_that_outweigh_siblings() -> None:
     sizes = {b"/app/sessions/%d" % number: 1.0 for number in range(100)}
     sizes |= {b"/app/leader": 50.0, b"/app/flags/a": 0.5, b"/app/flags/b": 0.5, b"/x": 2.0}
-    assert outstanding(sizes, 10) == [b"/app/sessions/", b"/app/leader", b"/x", b"/app/flags/"]
-    assert outstanding(sizes, 2) == [b"/app/sessions/", b"/app/leader"]
-    assert outstanding({}, 10) == []
-    assert outstanding({b"a": 1.0, b"b": 1.0}, 10) == [b""]
+    assert select_top_prefixes(sizes, 10) == [
+        b"/app/sessions/",
+        b"/app/leader",
+        b"/x",
+        b"/app/flags/",
+    ]
+    assert select_top_prefixes(sizes, 2) == [b"/app/sessions/", b"/app/leader"]
+    assert select_top_prefixes({}, 10) == []
+    assert select_top_prefixes({b"a": 1.0, b"b": 1.0}, 10) == [b""]
 
 
-def test_what_most_is_about() -> None:
-    assert common({b"/app/a/1": 40.0, b"/app/a/2": 45.0, b"/x": 5.0}) == b"/app/a/"
-    assert common({b"/app/a/1": 40.0, b"/app/b/2": 45.0, b"/x": 5.0}) == b"/app/"
-    assert common({b"/app/a/1": 90.0, b"/app/b/2": 5.0}) == b"/app/a/1"
-    assert common({}) == b""
+def test_dominant_prefix_covers_most_of_total() -> None:
+    assert find_dominant_prefix({b"/app/a/1": 40.0, b"/app/a/2": 45.0, b"/x": 5.0}) == b"/app/a/"
+    assert find_dominant_prefix({b"/app/a/1": 40.0, b"/app/b/2": 45.0, b"/x": 5.0}) == b"/app/"
+    assert find_dominant_prefix({b"/app/a/1": 90.0, b"/app/b/2": 5.0}) == b"/app/a/1"
+    assert find_dominant_prefix({}) == b""

@@ -7,60 +7,91 @@ from typing import Any
 import pytest
 
 from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.rules.integrity import fact
-from tests.integration.sidecar.insight.scenes import DAY, NOW, found, member, said, scene, silent
+from kvorum.sidecar.insight.rules.integrity import summarize_data_consistency
+from tests.integration.sidecar.insight.scenes import (
+    DAY_MS,
+    NOW_MS,
+    format_finding,
+    get_findings,
+    make_cluster_state,
+    make_report,
+    make_unresponsive_report,
+)
 
 
-def checked(name: str, **fields: Any) -> pb.MemberReport:
-    return member(name, integrity=pb.Integrity(**{"agreed": NOW} | fields))
+def make_integrity_report(name: str, **fields: Any) -> pb.MemberReport:
+    return make_report(name, integrity=pb.Integrity(**{"agreed": NOW_MS} | fields))
 
 
-ONE, TWO, THREE = map(checked, ("n1", "n2", "n3"))
-ETCD = member("n3", release="etcd")
+N1, N2, N3 = map(make_integrity_report, ("n1", "n2", "n3"))
+ETCD_MEMBER = make_report("n3", release="etcd")
 
 
 @pytest.mark.parametrize(
-    ("members", "answer"),
+    ("members", "expected"),
     [
-        ([ONE, TWO], "Members have the same data"),
-        ([checked("n1", outliers=[2]), TWO, THREE], "Members have different data"),
-        ([checked("n1", disputed=True), TWO], "Members have different data"),
-        ([checked("n1", agreed=0), checked("n2", agreed=0)], "Members have not been compared yet"),
-        ([checked("n1", agreed=NOW - DAY), silent("n2")], "Members cannot be compared"),
-        ([checked("n1", agreed=NOW - DAY), ETCD], "Members have the same data"),
-        ([checked("n1", agreed=NOW - 3 * DAY), ETCD], "Members cannot be compared"),
+        ([N1, N2], "Members have the same data"),
+        ([make_integrity_report("n1", outliers=[2]), N2, N3], "Members have different data"),
+        ([make_integrity_report("n1", disputed=True), N2], "Members have different data"),
+        (
+            [make_integrity_report("n1", agreed=0), make_integrity_report("n2", agreed=0)],
+            "Members have not been compared yet",
+        ),
+        (
+            [make_integrity_report("n1", agreed=NOW_MS - DAY_MS), make_unresponsive_report("n2")],
+            "Members cannot be compared",
+        ),
+        (
+            [make_integrity_report("n1", agreed=NOW_MS - DAY_MS), ETCD_MEMBER],
+            "Members have the same data",
+        ),
+        (
+            [make_integrity_report("n1", agreed=NOW_MS - 3 * DAY_MS), ETCD_MEMBER],
+            "Members cannot be compared",
+        ),
     ],
 )
-def test_whether_the_members_agree(members: list[pb.MemberReport], answer: str) -> None:
-    result = fact(scene(*members))
+def test_summary_shows_whether_members_have_same_data(
+    members: list[pb.MemberReport], expected: str
+) -> None:
+    result = summarize_data_consistency(make_cluster_state(*members))
     assert result is not None
-    assert result.answer == answer
+    assert result.answer == expected
 
 
-@pytest.mark.parametrize(("outlier", "has_command"), [(THREE, False), (ETCD, True)])
-def test_a_member_that_differs_is_named(outlier: pb.MemberReport, has_command: bool) -> None:
+@pytest.mark.parametrize(("outlier", "has_command"), [(N3, False), (ETCD_MEMBER, True)])
+def test_diverged_member_is_named(outlier: pb.MemberReport, has_command: bool) -> None:
     """Only an etcd member needs an operator."""
-    members = (checked("n1", outliers=[3]), TWO, outlier)
-    [finding] = found("diverged", *members)
+    members = (make_integrity_report("n1", outliers=[3]), N2, outlier)
+    [finding] = get_findings("diverged", *members)
     assert (finding.member, bool(finding.command)) == ("n3", has_command)
-    assert outlier not in scene(*members).current
+    assert outlier not in make_cluster_state(*members).healthy_voters
 
 
-def test_a_dispute_blames_nobody() -> None:
-    [finding] = found("diverged", *(checked(name, disputed=True) for name in ("n1", "n2")))
-    assert "refused on n1 and n2" in said(finding)
+def test_divergence_without_majority_blames_no_member() -> None:
+    [finding] = get_findings(
+        "diverged", *(make_integrity_report(name, disputed=True) for name in ("n1", "n2"))
+    )
+    assert "refused on n1 and n2" in format_finding(finding)
     assert not finding.member
 
 
-def test_damaged_records_name_the_member_that_may_have_them() -> None:
-    [finding] = found("damaged-records", checked("n1", damaged=2, blocked=True), TWO, silent("n3"))
-    assert said(finding) == (
+def test_corrupt_records_finding_names_member_that_may_have_copies() -> None:
+    [finding] = get_findings(
+        "damaged-records",
+        make_integrity_report("n1", damaged=2, blocked=True),
+        N2,
+        make_unresponsive_report("n3"),
+    )
+    assert format_finding(finding) == (
         "n1 has 2 damaged records. It needs one of them for the next write, and refuses requests"
         " until then. Start n3, which may have a copy."
     )
 
 
-@pytest.mark.parametrize(("age", "count"), [(DAY - 1, 1), (DAY, 0)])
-def test_a_repair_is_reported_for_a_day(age: int, count: int) -> None:
-    repaired = checked("n3", last_fault=pb.Integrity.LOST_LOG, last_repair=NOW - age)
-    assert len(found("replaced", ONE, TWO, repaired)) == count
+@pytest.mark.parametrize(("age", "count"), [(DAY_MS - 1, 1), (DAY_MS, 0)])
+def test_repair_is_reported_for_one_day(age: int, count: int) -> None:
+    repaired = make_integrity_report(
+        "n3", last_fault=pb.Integrity.LOST_LOG, last_repair=NOW_MS - age
+    )
+    assert len(get_findings("replaced", N1, N2, repaired)) == count

@@ -12,115 +12,124 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum.common.config import parse_urls
-from kvorum.common.net.credentials import Credentials
+from kvorum.common.net.credentials import TlsCredentials
 from kvorum.common.net.dialer import Dialer
-from kvorum.common.net.tls.rules import Rules
+from kvorum.common.net.tls.rules import TlsConfig
 from kvorum.common.pb import insightpb as pb
 from kvorum.common.types import MemberID
 from kvorum.embed import Cluster, Member
 from kvorum.member.membership import ClusterMember
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.server.sidecar.questions import Questions
-from kvorum.sidecar.insight.others import Others
-from tests.harness.certificates import Authority
-from tests.harness.embedded import config_of, serving, story
-from tests.harness.observing import insight_of
+from kvorum.member.server.sidecar.questions import SidecarIpcHandlers
+from kvorum.sidecar.insight.others import PeerClient
+from tests.harness.certificates import CertificateAuthority
+from tests.harness.embedded import async_test, make_member_config, run_embedded_member
+from tests.harness.observing import get_sidecar_insight
 from tests.harness.ports import free_port
 
 
-async def silence(url: str, rules: Rules | None = None) -> str:
+async def get_peer_error(url: str, policy: TlsConfig | None = None) -> str:
     """The reason that is told of a member at this address."""
-    http = HttpClient(Dialer(Credentials(rules) if rules else None))
+    http = HttpClient(Dialer(TlsCredentials(policy) if policy else None))
     server: Any = Mock(http=http)
-    server.parts.state.cluster.id = 1
-    known: Any = SimpleNamespace(
-        others=lambda: [ClusterMember(MemberID(2), (url,), "n2")],
-        server=SimpleNamespace(ask=lambda _, *request: Questions.request(server, *request)),
+    server.components.state.cluster.id = 1
+    context: Any = SimpleNamespace(
+        list_peers=lambda: [ClusterMember(MemberID(2), (url,), "n2")],
+        server=SimpleNamespace(
+            request=lambda _, *request: SidecarIpcHandlers.send_peer_request(server, *request)
+        ),
     )
     try:
-        [heard] = await Others(known).ask("Members", pb.MembersRequest(), pb.MembersResponse)
+        [result] = await PeerClient(context).query_all_peers(
+            "Members", pb.MembersRequest(), pb.MembersResponse
+        )
     finally:
         await http.close()
-    return heard.silence
+    return result.error
 
 
-@story
-async def test_nobody_listens() -> None:
-    assert await silence(f"http://127.0.0.1:{free_port()}") == "connection refused"
+@async_test
+async def test_closed_port_is_reported_as_connection_refused() -> None:
+    assert await get_peer_error(f"http://127.0.0.1:{free_port()}") == "connection refused"
 
 
 @pytest.mark.slow
-@story
-async def test_somebody_listens_and_says_nothing() -> None:
-    async def hold(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+@async_test
+async def test_unresponsive_peer_is_reported_as_timeout() -> None:
+    async def never_respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read()
         writer.close()
 
-    server = await asyncio.start_server(hold, "127.0.0.1", 0)
+    server = await asyncio.start_server(never_respond, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
-    assert await silence(f"http://127.0.0.1:{port}") == "no response within 5 s"
+    assert await get_peer_error(f"http://127.0.0.1:{port}") == "no response within 5 s"
     server.close()
 
 
-@story
-async def test_a_certificate_that_nobody_trusts(tmp_path: Path) -> None:
-    own, foreign = Authority(tmp_path / "own"), Authority(tmp_path / "foreign")
-    pair = foreign.issue("n2")
-    peer = parse_urls("https://127.0.0.1:0")
-    config = config_of(
+@async_test
+async def test_untrusted_certificate_is_reported_as_rejected(tmp_path: Path) -> None:
+    trusted_ca, untrusted_ca = (
+        CertificateAuthority(tmp_path / "own"),
+        CertificateAuthority(tmp_path / "foreign"),
+    )
+    key_pair = untrusted_ca.issue("n2")
+    peer_urls = parse_urls("https://127.0.0.1:0")
+    config = make_member_config(
         tmp_path,
-        listen_peer_urls=peer,
-        initial_advertise_peer_urls=peer,
-        peer_cert_file=pair.cert,
-        peer_key_file=pair.key,
+        listen_peer_urls=peer_urls,
+        initial_advertise_peer_urls=peer_urls,
+        peer_cert_file=key_pair.cert,
+        peer_key_file=key_pair.key,
     )
     async with Member(config) as member:
         url = str(member.config.listen_peer_urls[0])
-        why = await silence(url, Rules(ca_file=own.ca))
-        assert why.startswith("its certificate was rejected: ")
+        reason = await get_peer_error(url, TlsConfig(ca_file=trusted_ca.ca_file))
+        assert reason.startswith("its certificate was rejected: ")
 
 
-@story
-async def test_a_clock_is_compared_with_that_of_whoever_asks(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (member, _):
-        asked = pb.MembersRequest(local=True, clock=time.time() - 90)
-        found: pb.MembersResponse = await (await insight_of(member)).ask("Members", asked)
-        assert 90 <= found.members[0].clock_offset < 95
+@async_test
+async def test_clock_offset_is_relative_to_caller(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (member, _):
+        request = pb.MembersRequest(local=True, clock=time.time() - 90)
+        response: pb.MembersResponse = await (await get_sidecar_insight(member)).query(
+            "Members", request
+        )
+        assert 90 <= response.members[0].clock_offset < 95
 
 
 @pytest.mark.slow
-@story
-async def test_what_a_first_url_loses_is_no_difference_of_clocks() -> None:
-    async def fail_late(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+@async_test
+async def test_time_spent_on_failed_url_does_not_count_as_clock_offset() -> None:
+    async def close_after_delay(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await asyncio.sleep(0.3)
         writer.close()
 
-    late = await asyncio.start_server(fail_late, "127.0.0.1", 0)
-    url = f"http://127.0.0.1:{late.sockets[0].getsockname()[1]}"
+    slow_server = await asyncio.start_server(close_after_delay, "127.0.0.1", 0)
+    url = f"http://127.0.0.1:{slow_server.sockets[0].getsockname()[1]}"
     async with Cluster(2, unsafe_no_fsync=True) as cluster:
-        insight = await insight_of(cluster.members[0])
-        [other] = insight.known.others()
-        insight.known.members.remove(other)
-        insight.known.members.append(other._replace(peer_urls=(url, *other.peer_urls)))
-        found: pb.MembersResponse = await insight.ask("Members", pb.MembersRequest())
-        assert [round(report.clock_offset, 1) for report in found.members] == [0, 0]
-    late.close()
+        insight = await get_sidecar_insight(cluster.members[0])
+        [peer] = insight.context.list_peers()
+        insight.context.members.remove(peer)
+        insight.context.members.append(peer._replace(peer_urls=(url, *peer.peer_urls)))
+        response: pb.MembersResponse = await insight.query("Members", pb.MembersRequest())
+        assert [round(report.clock_offset, 1) for report in response.members] == [0, 0]
+    slow_server.close()
 
 
-@story
-async def test_a_certificate_that_ends_soon_is_found(tmp_path: Path) -> None:
-    pair = Authority(tmp_path / "ca").issue("n1", days=32)  # it is 20 days old
+@async_test
+async def test_expiring_certificate_is_diagnosed(tmp_path: Path) -> None:
+    key_pair = CertificateAuthority(tmp_path / "ca").issue("n1", days=32)  # it is 20 days old
     urls = parse_urls("https://127.0.0.1:0")
-    config = config_of(
+    config = make_member_config(
         tmp_path,
         listen_client_urls=urls,
         advertise_client_urls=urls,
-        cert_file=pair.cert,
-        key_file=pair.key,
+        cert_file=key_pair.cert,
+        key_file=key_pair.key,
     )
     async with Member(config) as member:
-        insight = await insight_of(member)
-        found: pb.DiagnoseResponse = await insight.ask("Diagnose", pb.DiagnoseRequest())
-        [finding] = [one for one in found.findings if one.rule == "certificate"]
+        insight = await get_sidecar_insight(member)
+        response: pb.DiagnoseResponse = await insight.query("Diagnose", pb.DiagnoseRequest())
+        [finding] = [item for item in response.findings if item.rule == "certificate"]
         assert finding.fault.replace("\xa0", " ") == "A certificate on m expires in 11 days."
-        assert pair.cert in finding.figures
+        assert key_pair.cert in finding.figures

@@ -7,73 +7,84 @@ import random
 import pytest
 
 from kvorum.sidecar.insight.traffic_past import (
-    FINE,
-    INTERVAL,
-    MOST,
-    Past,
-    Sender,
+    FINE_RETENTION_SECONDS,
+    INTERVAL_SECONDS,
+    MAX_SENDERS,
     SlowRequest,
-    Usage,
-    Uses,
-    bucket_of,
-    quantile,
+    TrafficHistory,
+    TrafficSource,
+    TrafficUsage,
+    UsageBySender,
+    estimate_latency_quantile,
+    get_latency_bucket,
 )
-from tests.harness.seeds import new_random, session_seed
+from tests.harness.seeds import get_session_seed, make_rng
 
 
-def usage(calls: float, seconds: float = 0.001) -> Usage:
-    used = Usage()
-    used.calls = used.bytes = calls
-    used.times = {bucket_of(seconds): calls}
-    return used
+def make_usage(calls: float, seconds: float = 0.001) -> TrafficUsage:
+    usage = TrafficUsage()
+    usage.calls = usage.bytes = calls
+    usage.times = {get_latency_bucket(seconds): calls}
+    return usage
 
 
-def test_each_minute_has_what_its_intervals_had() -> None:
-    past = Past()
+def test_minute_totals_equal_sum_of_intervals() -> None:
+    history = TrafficHistory()
     for number in range(300):
-        sender = Sender("app", "10.0.0.1", "Put", b"/app/%d" % (number % 3))
-        past.add(1200 + number * INTERVAL, INTERVAL, {sender: usage(number)}, ())
-    assert len(past.fine) == FINE // INTERVAL
-    assert [one.start for one in past.minutes][:2] == [1200, 1260]
-    assert [one.total.calls for one in past.minutes][:2] == [sum(range(12)), sum(range(12, 24))]
-    assert sum(used.calls for _, used in past.minutes[1].uses()) == sum(range(12, 24))
+        sender = TrafficSource("app", "10.0.0.1", "Put", b"/app/%d" % (number % 3))
+        history.add(
+            1200 + number * INTERVAL_SECONDS, INTERVAL_SECONDS, {sender: make_usage(number)}, ()
+        )
+    assert len(history.intervals) == FINE_RETENTION_SECONDS // INTERVAL_SECONDS
+    assert [interval.start for interval in history.minutes][:2] == [1200, 1260]
+    assert [interval.total.calls for interval in history.minutes][:2] == [
+        sum(range(12)),
+        sum(range(12, 24)),
+    ]
+    assert sum(usage.calls for _, usage in history.minutes[1].iter_usage_by_sender()) == sum(
+        range(12, 24)
+    )
 
 
-def test_however_many_send_little_who_sends_much_is_told_apart() -> None:
-    seed = session_seed()
-    chance = random.Random(seed)
-    past = Past()
-    heavy = Sender("app", "10.0.0.1", "Range", b"/app/leader")
+def test_heavy_sender_is_tracked_among_many_light_senders() -> None:
+    seed = get_session_seed()
+    rng = random.Random(seed)
+    history = TrafficHistory()
+    heavy = TrafficSource("app", "10.0.0.1", "Range", b"/app/leader")
     for number in range(24):
-        uses: Uses = {heavy: usage(1000)}
-        for _ in range(3 * MOST):
-            address = f"10.{chance.randrange(256)}.{chance.randrange(256)}.9"
-            uses[Sender("", address, "Put", b"/x/%d" % chance.randrange(10**9))] = usage(1)
-        whole = sum(one.calls for one in uses.values())
-        past.add(1200 + number * INTERVAL, INTERVAL, uses, ())
-        assert past.fine[-1].total.calls == pytest.approx(whole)
-    for one in (past.fine[3], past.minutes[0]):
-        rows = dict(one.uses())
-        assert len(rows) <= MOST, seed
-        assert len(one.packed) < 20_000
-        assert rows[heavy].calls == 1000 * one.seconds / INTERVAL
+        usages: UsageBySender = {heavy: make_usage(1000)}
+        for _ in range(3 * MAX_SENDERS):
+            address = f"10.{rng.randrange(256)}.{rng.randrange(256)}.9"
+            usages[TrafficSource("", address, "Put", b"/x/%d" % rng.randrange(10**9))] = make_usage(
+                1
+            )
+        total = sum(usage.calls for usage in usages.values())
+        history.add(1200 + number * INTERVAL_SECONDS, INTERVAL_SECONDS, usages, ())
+        assert history.intervals[-1].total.calls == pytest.approx(total)
+    for interval in (history.intervals[3], history.minutes[0]):
+        rows = dict(interval.iter_usage_by_sender())
+        assert len(rows) <= MAX_SENDERS, seed
+        assert len(interval.packed) < 20_000
+        assert rows[heavy].calls == 1000 * interval.seconds / INTERVAL_SECONDS
 
 
-def test_the_slowest_calls_are_kept() -> None:
-    past = Past()
-    sender = Sender("", "", "Put", b"k")
+def test_slowest_calls_are_kept() -> None:
+    history = TrafficHistory()
+    sender = TrafficSource("", "", "Put", b"k")
     slow = [SlowRequest(float(n), 0.0, sender, False, (), "ok") for n in range(50)]
     for number in range(13):
-        past.add(1200 + number * INTERVAL, INTERVAL, {}, slow[number::13])
-    assert max(one.seconds for one in past.minutes[0].slowest) == 49.0 - (49 % 13 == 12)
+        history.add(1200 + number * INTERVAL_SECONDS, INTERVAL_SECONDS, {}, slow[number::13])
+    assert max(request.seconds for request in history.minutes[0].slowest) == 49.0 - (49 % 13 == 12)
 
 
-@pytest.mark.parametrize("share", [0.5, 0.99])
-def test_quantiles_are_right_to_some_percent(share: float) -> None:
-    chance = new_random()
-    seconds = sorted(chance.lognormvariate(-6, 1.5) for _ in range(3000))
-    times: dict[int, float] = {}
-    for each in seconds:
-        times[bucket_of(each)] = times.get(bucket_of(each), 0) + 1
-    assert quantile(times, share) == pytest.approx(seconds[int(share * 3000) - 1], rel=0.15)
-    assert quantile({}, share) == -1
+@pytest.mark.parametrize("fraction", [0.5, 0.99])
+def test_quantiles_are_accurate_within_15_percent(fraction: float) -> None:
+    rng = make_rng()
+    durations = sorted(rng.lognormvariate(-6, 1.5) for _ in range(3000))
+    histogram: dict[int, float] = {}
+    for duration in durations:
+        histogram[get_latency_bucket(duration)] = histogram.get(get_latency_bucket(duration), 0) + 1
+    assert estimate_latency_quantile(histogram, fraction) == pytest.approx(
+        durations[int(fraction * 3000) - 1], rel=0.15
+    )
+    assert estimate_latency_quantile({}, fraction) == -1

@@ -6,66 +6,73 @@ from typing import Any
 
 import pytest
 
-from kvorum.commands.tools.ctl.doctor import lines
+from kvorum.commands.tools.ctl.doctor import format_diagnosis
 from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.rules.diagnosis import AFTER, RULES
+from kvorum.sidecar.insight.rules.diagnosis import RESOLVED_TEXTS, RULES
 from tests.integration.sidecar.insight.scenes import (
-    DAY,
+    DAY_MS,
     GIB,
-    NOW,
-    found,
-    look,
-    member,
-    plain,
-    said,
-    silent,
+    NOW_MS,
+    diagnose_members,
+    format_finding,
+    get_findings,
+    make_report,
+    make_unresponsive_report,
+    normalize_spaces,
 )
 
-ONE, TWO, THREE = (member(name) for name in ("n1", "n2", "n3"))
+N1, N2, N3 = (make_report(name) for name in ("n1", "n2", "n3"))
 
 
-def test_nothing_is_wrong_with_a_cluster_that_is_well() -> None:
-    response = look()
+def test_healthy_cluster_has_no_findings() -> None:
+    response = diagnose_members()
     assert not response.findings
     assert not response.next
-    assert response.checks == len(RULES) == len(AFTER)
+    assert response.checks == len(RULES) == len(RESOLVED_TEXTS)
 
 
 # --- who is missing ------------------------------------------------------------------------------
 
 
-def test_without_a_majority_it_is_said_whom_to_start() -> None:
-    left = member("n1", leader=0, state=pb.MemberReport.CANDIDATE)
-    start, alone = found("no-majority", left, silent("n2"), silent("n3", "no route to host"))
-    assert said(start) == (
+def test_lost_majority_finding_names_members_to_start() -> None:
+    survivor = make_report("n1", leader=0, state=pb.MemberReport.CANDIDATE)
+    start, rebuild = get_findings(
+        "no-majority",
+        survivor,
+        make_unresponsive_report("n2"),
+        make_unresponsive_report("n3", "no route to host"),
+    )
+    assert format_finding(start) == (
         "The cluster has lost its majority, so writes are refused. Start n2 or n3 again. Writes"
         " then resume within seconds."
     )
     assert start.severity == pb.FAILING
     assert (start.command, start.on) == ("systemctl start kvorum", "n2")
     # n3 went first, and could be spared.
-    assert start.since == NOW - 120_000
-    assert said(alone).startswith(
+    assert start.since == NOW_MS - 120_000
+    assert format_finding(rebuild).startswith(
         "Only if n2 and n3 are permanently lost, rebuild the cluster from n1."
     )
 
 
 @pytest.mark.parametrize(
-    ("missing", "who"), [(3, "n3, n4 or n5"), (4, "two of n2, n3, n4 and n5"), (5, None)]
+    ("missing", "expected"), [(3, "n3, n4 or n5"), (4, "two of n2, n3, n4 and n5"), (5, None)]
 )
-def test_as_many_are_started_as_are_needed(missing: int, who: str | None) -> None:
+def test_lost_majority_finding_says_how_many_members_to_start(
+    missing: int, expected: str | None
+) -> None:
     names = ["n1", "n2", "n3", "n4", "n5"]
-    members = [member(name) for name in names[: 5 - missing]]
-    members += [silent(name) for name in names[5 - missing :]]
-    first = found("no-majority", *members)[0]
-    assert first.figures.startswith(f"Start {who or 'three of n1, n2, n3, n4 and n5'} again.")
+    members = [make_report(name) for name in names[: 5 - missing]]
+    members += [make_unresponsive_report(name) for name in names[5 - missing :]]
+    first = get_findings("no-majority", *members)[0]
+    assert first.figures.startswith(f"Start {expected or 'three of n1, n2, n3, n4 and n5'} again.")
 
 
-def test_a_member_that_can_be_spared_is_only_silent() -> None:
-    members = (ONE, TWO, silent("n3", "no response within 1 s"))
-    assert not found("no-majority", *members)
-    [finding] = found("silent", *members)
-    assert said(finding) == (
+def test_one_unresponsive_member_is_only_warning() -> None:
+    members = (N1, N2, make_unresponsive_report("n3", "no response within 1 s"))
+    assert not get_findings("no-majority", *members)
+    [finding] = get_findings("silent", *members)
+    assert format_finding(finding) == (
         "n3 is not responding. No response within 1 s. If another member fails, writes will stop."
         " If its machine is permanently lost, run `kvorumctl member replace n3`."
     )
@@ -74,70 +81,76 @@ def test_a_member_that_can_be_spared_is_only_silent() -> None:
     assert finding.command == "systemctl restart kvorum"
 
 
-def test_a_silent_learner_costs_no_vote() -> None:
-    members = (ONE, TWO, THREE, silent("n4", learner=True))
-    [finding] = found("silent", *members)
-    assert said(finding) == "n4 is not responding. Connection refused."
-    assert not found("even", *members)
+def test_unresponsive_learner_does_not_affect_quorum() -> None:
+    members = (N1, N2, N3, make_unresponsive_report("n4", learner=True))
+    [finding] = get_findings("silent", *members)
+    assert format_finding(finding) == "n4 is not responding. Connection refused."
+    assert not get_findings("even", *members)
 
 
-def test_members_that_have_no_leader() -> None:
-    lost = [member(n, leader=0, state=pb.MemberReport.CANDIDATE) for n in ("n1", "n2", "n3")]
-    [finding] = found("no-leader", *lost)
-    assert said(finding).startswith("The cluster has no leader. Three members are responding.")
+def test_missing_leader_is_reported() -> None:
+    leaderless = [
+        make_report(n, leader=0, state=pb.MemberReport.CANDIDATE) for n in ("n1", "n2", "n3")
+    ]
+    [finding] = get_findings("no-leader", *leaderless)
+    assert format_finding(finding).startswith(
+        "The cluster has no leader. Three members are responding."
+    )
 
 
-def test_an_even_number_of_voters() -> None:
-    [two] = found("even", ONE, TWO)
-    assert said(two) == (
+def test_even_number_of_voters_is_reported() -> None:
+    [two] = get_findings("even", N1, N2)
+    assert format_finding(two) == (
         "The cluster has two voting members. It survives no failures. With three, it would survive"
         " one. Add one with `kvorumctl member add NAME --learner --peer-urls URL`."
     )
     assert two.severity == pb.WARNING
-    [four] = found("even", ONE, TWO, THREE, member("n4"))
-    assert said(four) == (
+    [four] = get_findings("even", N1, N2, N3, make_report("n4"))
+    assert format_finding(four) == (
         "The cluster has four voting members. It survives one failure. With five, it would survive"
         " two. Add one with `kvorumctl member add NAME --learner --peer-urls URL`."
     )
     assert four.severity == pb.LATER
 
 
-def test_a_learner_that_stays_one() -> None:
-    new = member("n4", learner=True, started=NOW - 60_000)
-    assert not found("learner", ONE, TWO, THREE, new)
-    old = member("n4", learner=True)
-    [finding] = found("learner", ONE, TWO, THREE, old)
+def test_unpromoted_learner_is_reported() -> None:
+    new = make_report("n4", learner=True, started=NOW_MS - 60_000)
+    assert not get_findings("learner", N1, N2, N3, new)
+    old = make_report("n4", learner=True)
+    [finding] = get_findings("learner", N1, N2, N3, old)
     assert finding.command == "kvorumctl member promote 4"
-    late = member("n4", learner=True, behind=50_000)
-    assert not found("learner", ONE, TWO, THREE, late)
+    lagging = make_report("n4", learner=True, behind=50_000)
+    assert not get_findings("learner", N1, N2, N3, lagging)
 
 
 # --- who differs ---------------------------------------------------------------------------------
 
 
-def test_one_slow_disk_among_quick_ones() -> None:
+def test_single_slow_disk_is_reported() -> None:
     history = [0.005] * 38 + [0.3] * 22
-    slow = member("n2", sync_p50=0.29, sync_p99=0.331, sync_history=history)
-    [finding] = found("slow-disk", ONE, slow, THREE)
-    assert said(finding) == (
+    slow = make_report("n2", sync_p50=0.29, sync_p99=0.331, sync_history=history)
+    [finding] = get_findings("slow-disk", N1, slow, N3)
+    assert format_finding(finding) == (
         "n2's disk is slow. Log sync p99 is 331 ms, compared to 5 ms on n1 and n3."
     )
     assert (finding.severity, finding.column) == (pb.FAILING, "sync_p99")
     assert finding.command == "kvorumctl member replace n2"
-    assert finding.since == NOW - 21 * 60_000
+    assert finding.since == NOW_MS - 21 * 60_000
 
 
-def test_a_disk_that_damages_data() -> None:
-    [finding] = found("damaged-disk", ONE, member("n2", repaired=3), THREE)
-    assert said(finding) == (
+def test_disk_that_corrupts_data_is_reported() -> None:
+    [finding] = get_findings("damaged-disk", N1, make_report("n2", repaired=3), N3)
+    assert format_finding(finding) == (
         "n2's disk damages data. 3 records were repaired with the other members' copies."
     )
     assert finding.command == "kvorumctl member replace n2"
 
 
-def test_all_disks_are_slow() -> None:
-    [finding] = found("slow-disk", *(member(n, sync_p99=0.2) for n in ("n1", "n2", "n3")))
-    assert said(finding) == (
+def test_slow_disks_on_all_members_are_one_finding() -> None:
+    [finding] = get_findings(
+        "slow-disk", *(make_report(n, sync_p99=0.2) for n in ("n1", "n2", "n3"))
+    )
+    assert format_finding(finding) == (
         "All disks are slow. Log sync p99 is 200 ms; less than 20 ms is normal."
     )
     assert not finding.command
@@ -145,56 +158,66 @@ def test_all_disks_are_slow() -> None:
     assert finding.severity == pb.WARNING
 
 
-def test_the_only_disk_is_slow() -> None:
-    [finding] = found("slow-disk", member("n1", sync_p99=0.2))
-    assert said(finding) == (
+def test_slow_disk_of_only_member_is_reported() -> None:
+    [finding] = get_findings("slow-disk", make_report("n1", sync_p99=0.2))
+    assert format_finding(finding) == (
         "n1's disk is slow. Log sync p99 is 200 ms; less than 20 ms is normal."
     )
 
 
-def test_a_disk_that_is_little_slower_than_slow_others() -> None:
-    assert not found("slow-disk", member("n1", sync_p99=0.09), member("n2", sync_p99=0.11))
+def test_slightly_slower_disk_is_not_reported() -> None:
+    assert not get_findings(
+        "slow-disk", make_report("n1", sync_p99=0.09), make_report("n2", sync_p99=0.11)
+    )
 
 
-def test_a_member_that_does_not_keep_up() -> None:
-    [finding] = found("behind", ONE, member("n2", behind=3900), THREE)
+def test_lagging_member_is_reported() -> None:
+    [finding] = get_findings("behind", N1, make_report("n2", behind=3900), N3)
     assert finding.fault == "n2 is 3,900 log entries behind."
-    assert not found("behind", ONE, member("n2", behind=900), THREE)
+    assert not get_findings("behind", N1, make_report("n2", behind=900), N3)
     # At 30,000 writes a second, that is 50 ms.
-    assert not found("behind", member("n1", calls=30_000.0), member("n2", behind=1500), THREE)
+    assert not get_findings(
+        "behind", make_report("n1", calls=30_000.0), make_report("n2", behind=1500), N3
+    )
 
 
-def test_a_clock_is_off_and_it_may_be_that_of_the_member_that_was_asked() -> None:
-    [ahead] = found("clock", ONE, member("n2", clock_offset=90.0), THREE)
-    assert said(ahead) == ("n2's clock is wrong. It is 90 s ahead of the other members' clocks.")
-    asked = member("n1", clock_offset=0.0)
-    others = [member(name, clock_offset=5.0) for name in ("n2", "n3")]
-    [behind] = found("clock", asked, *others)
-    assert said(behind) == ("n1's clock is wrong. It is 5 s behind the other members' clocks.")
+def test_wrong_clock_is_reported_even_on_queried_member() -> None:
+    [ahead] = get_findings("clock", N1, make_report("n2", clock_offset=90.0), N3)
+    assert format_finding(ahead) == (
+        "n2's clock is wrong. It is 90 s ahead of the other members' clocks."
+    )
+    queried = make_report("n1", clock_offset=0.0)
+    others = [make_report(name, clock_offset=5.0) for name in ("n2", "n3")]
+    [behind] = get_findings("clock", queried, *others)
+    assert format_finding(behind) == (
+        "n1's clock is wrong. It is 5 s behind the other members' clocks."
+    )
     assert (behind.command, behind.on) == ("timedatectl set-ntp true", "n1")
 
 
-def test_another_release_than_the_others() -> None:
-    [finding] = found("version", ONE, TWO, member("n3", release="kvorum 0.9.1"))
-    assert said(finding) == (
+def test_different_release_is_reported() -> None:
+    [finding] = get_findings("version", N1, N2, make_report("n3", release="kvorum 0.9.1"))
+    assert format_finding(finding) == (
         "n3 runs a different release. It runs kvorum 0.9.1, but n1 and n2 run kvorum 0.9.2."
     )
-    [foreign] = found("version", ONE, TWO, member("n3", release="etcd", version="3.5.21"))
-    assert "It runs etcd 3.5.21" in foreign.figures
+    [etcd_finding] = get_findings(
+        "version", N1, N2, make_report("n3", release="etcd", version="3.5.21")
+    )
+    assert "It runs etcd 3.5.21" in etcd_finding.figures
 
 
-def test_clients_of_one_member_wait_long() -> None:
-    quick = [member(name, call_p99=0.009) for name in ("n1", "n3")]
-    [finding] = found("slow-calls", *quick, member("n2", call_p99=1.9))
-    assert said(finding).startswith(
+def test_slow_requests_on_one_member_are_reported() -> None:
+    fast = [make_report(name, call_p99=0.009) for name in ("n1", "n3")]
+    [finding] = get_findings("slow-calls", *fast, make_report("n2", call_p99=1.9))
+    assert format_finding(finding).startswith(
         "Requests to n2 are slow. Their p99 latency is 1.9 s, compared to 9 ms on n1 and n3."
     )
     assert "run `kvorumctl top`" in finding.figures
 
 
-def test_a_member_without_time() -> None:
-    [finding] = found("busy", ONE, member("n2", cpu=0.99, calls=12_000.0), THREE)
-    assert said(finding) == (
+def test_member_at_cpu_limit_is_reported() -> None:
+    [finding] = get_findings("busy", N1, make_report("n2", cpu=0.99, calls=12_000.0), N3)
+    assert format_finding(finding) == (
         "n2 is at its CPU limit. It is using 99% of one core to serve 12,000 requests per second."
     )
 
@@ -202,67 +225,75 @@ def test_a_member_without_time() -> None:
 # --- room ----------------------------------------------------------------------------------------
 
 
-def full(**fields: int) -> pb.MemberReport:
-    return member("n1", alarms=["NOSPACE"], **({"db_size": 8 * GIB} | fields))
+def make_full_report(**fields: int) -> pb.MemberReport:
+    return make_report("n1", alarms=["NOSPACE"], **({"db_size": 8 * GIB} | fields))
 
 
-def test_the_next_step_out_of_a_full_database() -> None:
-    kept = pb.SpaceResponse(
+def test_full_database_finding_suggests_next_step() -> None:
+    with_retentions = pb.SpaceResponse(
         retentions=[
             pb.Retention(seconds=3600, revision=60, freed=3 * GIB),
             pb.Retention(seconds=86400, revision=50, freed=2 * GIB),
         ]
     )
     steps = [
-        (full(db_size_in_use=8 * GIB), None, "kvorumctl compaction 77 --physical"),
-        (full(db_size_in_use=8 * GIB), kept, "kvorumctl compaction 50 --physical"),
-        (full(db_size_in_use=2 * GIB), None, "kvorumctl defrag --cluster"),
-        (full(db_size=2 * GIB, db_size_in_use=2 * GIB), None, "kvorumctl alarm disarm"),
+        (make_full_report(db_size_in_use=8 * GIB), None, "kvorumctl compaction 77 --physical"),
+        (
+            make_full_report(db_size_in_use=8 * GIB),
+            with_retentions,
+            "kvorumctl compaction 50 --physical",
+        ),
+        (make_full_report(db_size_in_use=2 * GIB), None, "kvorumctl defrag --cluster"),
+        (make_full_report(db_size=2 * GIB, db_size_in_use=2 * GIB), None, "kvorumctl alarm disarm"),
     ]
     for report, space, command in steps:
-        [finding] = found("full", report, TWO, THREE, space=space)
+        [finding] = get_findings("full", report, N2, N3, space=space)
         assert finding.severity == pb.FAILING
         assert finding.command == command
         assert finding.fault.startswith("Writes are refused")
 
 
 @pytest.mark.parametrize(("used", "severity"), [(6.7, pb.WARNING), (7.8, pb.FAILING)])
-def test_a_database_that_is_nearly_full(used: float, severity: int) -> None:
+def test_nearly_full_database_is_reported(used: float, severity: int) -> None:
     size = round(used * GIB)
-    [finding] = found("nearly-full", member("n1", db_size=size, db_size_in_use=size), TWO, THREE)
+    [finding] = get_findings(
+        "nearly-full", make_report("n1", db_size=size, db_size_in_use=size), N2, N3
+    )
     assert finding.severity == severity
     assert finding.fault == "The database is nearly full."
 
 
-def test_when_the_database_will_be_full_and_what_grows() -> None:
-    grows = pb.PrefixSize(prefix=b"/app/sessions/", growth=39 << 20)
-    space = pb.SpaceResponse(full_in=41 * 86400.0, growth=78 << 20, prefixes=[grows])
-    [later] = found("growing", space=space)
-    assert said(later) == (
+def test_growth_finding_has_forecast_and_growing_prefix() -> None:
+    growing_prefix = pb.PrefixSize(prefix=b"/app/sessions/", growth=39 << 20)
+    space = pb.SpaceResponse(full_in=41 * 86400.0, growth=78 << 20, prefixes=[growing_prefix])
+    [later] = get_findings("growing", space=space)
+    assert format_finding(later) == (
         "The database is filling up. It grows by 78 MiB per day, half of it under /app/sessions/."
     )
-    assert later.since == NOW + 41 * DAY
+    assert later.since == NOW_MS + 41 * DAY_MS
     space.full_in = 3 * 86400.0
-    assert not found("growing", space=space)
-    [soon] = found("nearly-full", space=space)
+    assert not get_findings("growing", space=space)
+    [soon] = get_findings("nearly-full", space=space)
     assert soon.severity == pb.WARNING
-    assert plain(soon.fault) == "The database will be full in 3 days."
+    assert normalize_spaces(soon.fault) == "The database will be full in 3 days."
 
 
-def test_little_room_on_a_disk() -> None:
-    [finding] = found("low-disk", member("n1", disk_free=12 * GIB), TWO, THREE)
-    assert said(finding) == (
+def test_low_disk_space_is_reported() -> None:
+    [finding] = get_findings("low-disk", make_report("n1", disk_free=12 * GIB), N2, N3)
+    assert format_finding(finding) == (
         "n1's disk is nearly full. 12 GiB of 500 GiB is free. If the disk fills up, the member"
         " stops. Delete other files on it, or enlarge it."
     )
-    [urgent] = found("low-disk", member("n1", disk_free=GIB // 2), TWO, THREE)
+    [urgent] = get_findings("low-disk", make_report("n1", disk_free=GIB // 2), N2, N3)
     assert urgent.severity == pb.FAILING
     # A tenth of a large disk is much.
-    assert not found("low-disk", member("n1", disk_free=400 * GIB, disk_size=5000 * GIB))
+    assert not get_findings(
+        "low-disk", make_report("n1", disk_free=400 * GIB, disk_size=5000 * GIB)
+    )
 
 
-def test_data_that_differs() -> None:
-    [finding] = found("corrupt", ONE, member("n2", alarms=["CORRUPT"]), THREE)
+def test_corrupt_alarm_suggests_replacing_member() -> None:
+    [finding] = get_findings("corrupt", N1, make_report("n2", alarms=["CORRUPT"]), N3)
     assert finding.severity == pb.FAILING
     assert finding.command == "kvorumctl member replace n2"
 
@@ -270,104 +301,143 @@ def test_data_that_differs() -> None:
 # --- certificates --------------------------------------------------------------------------------
 
 
-def certified(name: str, days: float) -> pb.MemberReport:
-    ends = NOW + round(days * DAY)
+def make_report_with_certificates(name: str, days: float) -> pb.MemberReport:
+    expires_at = NOW_MS + round(days * DAY_MS)
     uses = ("server", "peer")
-    files = [pb.Certificate(use=use, file="/n.pem", name=name, ends=ends) for use in uses]
-    authority = pb.Certificate(use="peer CA", file="/ca.pem", ends=NOW + 900 * DAY)
-    return member(name, certificates=[*files, authority])
+    certs = [pb.Certificate(use=use, file="/n.pem", name=name, ends=expires_at) for use in uses]
+    ca_cert = pb.Certificate(use="peer CA", file="/ca.pem", ends=NOW_MS + 900 * DAY_MS)
+    return make_report(name, certificates=[*certs, ca_cert])
 
 
-def test_a_certificate_that_ends() -> None:
-    members = [certified("n1", 212), certified("n2", 212), certified("n3", 12)]
-    [finding] = found("certificate", *members)
-    assert said(finding) == (
+def test_expiring_certificate_is_reported() -> None:
+    members = [
+        make_report_with_certificates("n1", 212),
+        make_report_with_certificates("n2", 212),
+        make_report_with_certificates("n3", 12),
+    ]
+    [finding] = get_findings("certificate", *members)
+    assert format_finding(finding) == (
         "A certificate on n3 expires in 12 days. It is the server and peer certificate: /n.pem."
         " Replace the file. No restart is needed."
     )
-    [ended] = found("certificate", certified("n1", -1))
-    assert (ended.severity, ended.fault) == (pb.FAILING, "A certificate on n1 has expired.")
+    [expired] = get_findings("certificate", make_report_with_certificates("n1", -1))
+    assert (expired.severity, expired.fault) == (pb.FAILING, "A certificate on n1 has expired.")
 
 
-def test_the_certificate_that_ends_next() -> None:
-    members = [certified("n1", 212), certified("n2", 212), certified("n3", 64)]
-    assert not found("certificate", *members)
-    [later] = found("certificate-later", *members)
-    assert later.since == NOW + 64 * DAY
+def test_next_certificate_expiry_is_listed_as_upcoming() -> None:
+    members = [
+        make_report_with_certificates("n1", 212),
+        make_report_with_certificates("n2", 212),
+        make_report_with_certificates("n3", 64),
+    ]
+    assert not get_findings("certificate", *members)
+    [later] = get_findings("certificate-later", *members)
+    assert later.since == NOW_MS + 64 * DAY_MS
     assert later.figures.startswith("Replace the file")
     members[2].certificates[0].renews = True
-    assert found("certificate-later", *members)[0].figures.startswith("The member will renew it")
-    assert "will expire" in "".join(lines(look(*members)))
-    assert "will expire" not in "".join(lines(look(*members[1:], silent("n1"))))
+    assert get_findings("certificate-later", *members)[0].figures.startswith(
+        "The member will renew it"
+    )
+    assert "will expire" in "".join(format_diagnosis(diagnose_members(*members)))
+    assert "will expire" not in "".join(
+        format_diagnosis(diagnose_members(*members[1:], make_unresponsive_report("n1")))
+    )
 
 
 # --- senders -------------------------------------------------------------------------------------
 
 
-def sends(calls: float, size: float = 62e6, method: str = "Range") -> pb.TrafficResponse:
+def make_traffic(calls: float, size: float = 62e6, method: str = "Range") -> pb.TrafficResponse:
     app = pb.Load(
         user="app", address="10.0.3.7", prefix=b"/app/", calls=calls, bytes=size, method=method
     )
     return pb.TrafficResponse(senders=[app], all=pb.Load(calls=calls + 300, bytes=size + 6e6))
 
 
-def test_one_user_floods() -> None:
-    [finding] = found("flood", traffic=sends(1900), usual=sends(44))
-    assert said(finding) == (
+def test_flooding_user_is_reported() -> None:
+    [finding] = get_findings("flood", traffic=make_traffic(1900), baseline_traffic=make_traffic(44))
+    assert format_finding(finding) == (
         "User app is flooding the cluster. 10.0.3.7 sends 1,900 requests/s under /app/ (62 MB/s,"
         " 91% of traffic). Consider a watch."
     )
     assert (finding.user, finding.link) == ("app", "#/traffic?user=app")
 
 
-def test_what_is_usual_or_little_is_no_flood() -> None:
-    assert not found("flood", traffic=sends(1900), usual=sends(1800))
-    assert not found("flood", traffic=sends(40, 1e5), usual=sends(1, 1e3))
+def test_usual_or_light_traffic_is_not_flood() -> None:
+    assert not get_findings(
+        "flood", traffic=make_traffic(1900), baseline_traffic=make_traffic(1800)
+    )
+    assert not get_findings(
+        "flood", traffic=make_traffic(40, 1e5), baseline_traffic=make_traffic(1, 1e3)
+    )
 
 
-def test_a_loop_over_large_values_on_a_busy_machine_is_a_flood() -> None:
-    quiet = sends(1, 1e3)
-    assert found("flood", traffic=sends(8, 8e6), usual=quiet)
-    assert not found("flood", traffic=sends(8, 8e6), usual=sends(7, 7e6))
-    assert not found("flood", traffic=sends(0.2, 8e6), usual=quiet)
+def test_polling_large_values_at_low_rate_is_flood() -> None:
+    quiet = make_traffic(1, 1e3)
+    assert get_findings("flood", traffic=make_traffic(8, 8e6), baseline_traffic=quiet)
+    assert not get_findings(
+        "flood", traffic=make_traffic(8, 8e6), baseline_traffic=make_traffic(7, 7e6)
+    )
+    assert not get_findings("flood", traffic=make_traffic(0.2, 8e6), baseline_traffic=quiet)
 
 
-def test_usual_traffic_that_a_member_cannot_take() -> None:
-    members = (ONE, member("n2", cpu=1.0), THREE)
-    assert found("flood", *members, traffic=sends(1900), usual=sends(1800))
+def test_usual_traffic_is_flood_if_member_is_overloaded() -> None:
+    members = (N1, make_report("n2", cpu=1.0), N3)
+    assert get_findings(
+        "flood", *members, traffic=make_traffic(1900), baseline_traffic=make_traffic(1800)
+    )
 
 
-def test_backups_that_are_late_or_no_good() -> None:
-    def report(**fields: Any) -> pb.MemberReport:
-        return member("n1", backup=pb.BackupReport(member=1, taking=True, **fields))
+def test_late_or_corrupt_backups_are_reported() -> None:
+    def make_backup_report(**fields: Any) -> pb.MemberReport:
+        return make_report("n1", backup=pb.BackupReport(member=1, taking=True, **fields))
 
-    assert not found("backup-late", report(newest=NOW - 9000))
-    [late] = found("backup-late", report(newest=NOW - 720_000, errors=["upload: s3://b is down"]))
-    assert said(late) == "Backups are 12 min behind. Upload: s3://b is down."
+    assert not get_findings("backup-late", make_backup_report(newest=NOW_MS - 9000))
+    [late] = get_findings(
+        "backup-late",
+        make_backup_report(newest=NOW_MS - 720_000, errors=["upload: s3://b is down"]),
+    )
+    assert format_finding(late) == "Backups are 12 min behind. Upload: s3://b is down."
     assert late.severity == pb.WARNING
-    [never] = found("backup-late", report())
-    assert (said(never), never.severity) == (
+    [never] = get_findings("backup-late", make_backup_report())
+    assert (format_finding(never), never.severity) == (
         "There are no backups. No member has reported an error.",
         pb.FAILING,
     )
     # Who has just started does not know yet.
-    assert not found("backup-late", member("n1", backup=pb.BackupReport(), started=NOW - 9000))
-    [bad] = found("backup-bad", report(newest=NOW, damage="x is damaged: it is empty"))
+    assert not get_findings(
+        "backup-late", make_report("n1", backup=pb.BackupReport(), started=NOW_MS - 9000)
+    )
+    [bad] = get_findings(
+        "backup-bad", make_backup_report(newest=NOW_MS, damage="x is damaged: it is empty")
+    )
     assert bad.severity == pb.FAILING
 
 
-def test_a_flood_of_bytes_beside_a_client_with_more_requests() -> None:
-    def traffic(size: float) -> pb.TrafficResponse:
+def test_byte_flood_is_detected_despite_client_with_more_requests() -> None:
+    def make_two_client_traffic(size: float) -> pb.TrafficResponse:
         web = pb.Load(user="web", address="10.0.0.1", calls=900, bytes=1e6)
         hog = pb.Load(user="hog", address="10.0.0.9", calls=100, bytes=size)
         return pb.TrafficResponse(senders=[web, hog], all=pb.Load(calls=1000, bytes=1e6 + size))
 
-    assert [one.user for one in found("flood", traffic=traffic(99e6), usual=traffic(1e5))] == [
-        "hog"
-    ]
-    assert not found("flood", traffic=traffic(99e6), usual=traffic(90e6))
+    assert [
+        finding.user
+        for finding in get_findings(
+            "flood",
+            traffic=make_two_client_traffic(99e6),
+            baseline_traffic=make_two_client_traffic(1e5),
+        )
+    ] == ["hog"]
+    assert not get_findings(
+        "flood",
+        traffic=make_two_client_traffic(99e6),
+        baseline_traffic=make_two_client_traffic(90e6),
+    )
 
 
 def test_growth_is_not_blamed_on_the_empty_prefix() -> None:
     space = pb.SpaceResponse(growth=GIB, full_in=30 * 86400, prefixes=[pb.PrefixSize(growth=GIB)])
-    assert plain(look(space=space).next[0].figures) == "It grows by 1 GiB per day."
+    assert (
+        normalize_spaces(diagnose_members(space=space).next[0].figures)
+        == "It grows by 1 GiB per day."
+    )

@@ -10,169 +10,183 @@ import pytest
 
 from kvorum.common.types import LeaseID, RevKey
 from kvorum.member.backend import Backend, Bucket
-from kvorum.member.mvcc.kv import key_of
+from kvorum.member.mvcc.kv import decode_key
 from kvorum.member.mvcc.store import Store
-from kvorum.sidecar.inline import LiveStore
-from kvorum.sidecar.insight.sizes import MOST, room
-from kvorum.sidecar.insight.space import DAY, Fill, SizeRecorder
-from kvorum.sidecar.insight.space_answer import HOUR, trend
-from tests.harness.compacting import carry_out
-from tests.harness.seeds import session_seed
+from kvorum.sidecar.inline import InProcessStoreReader
+from kvorum.sidecar.insight.sizes import MAX_PREFIXES, estimate_size_on_disk
+from kvorum.sidecar.insight.space import SECONDS_PER_DAY, DbSizeSample, SpaceUsageTracker
+from kvorum.sidecar.insight.space_answer import SECONDS_PER_HOUR, estimate_growth_rate
+from tests.harness.compacting import run_compaction_sync
+from tests.harness.seeds import get_session_seed
 
 
-class Site:
+class SpaceTrackerHarness:
     """A store whose batches are reported. The clock runs on by half a piece with each look."""
 
-    def __init__(self, folder: Path) -> None:
-        self.backend = Backend(folder / "db")
+    def __init__(self, directory: Path) -> None:
+        self.backend = Backend(directory / "db")
         self.store = Store(self.backend)
         self.now = 1_000_000.0
-        looks = count()
-        self.sizes = SizeRecorder(
-            LiveStore(self.store), lambda: self.now, clock=lambda: 100 + next(looks) * 0.0005
+        clock_reads = count()
+        self.tracker = SpaceUsageTracker(
+            InProcessStoreReader(self.store),
+            lambda: self.now,
+            clock=lambda: 100 + next(clock_reads) * 0.0005,
         )
 
     def put(self, key: bytes, size: int) -> None:
         self.store.put(key, b"x" * size, LeaseID(0))
-        self.tell()
+        self.notify_tracker()
 
     def delete(self, key: bytes, end: bytes = b"") -> None:
-        txn = self.store.write()
+        txn = self.store.begin_write()
         txn.delete_range(key, end)
         txn.end()
-        self.tell()
+        self.notify_tracker()
 
-    def tell(self) -> None:
+    def notify_tracker(self) -> None:
         self.store.take_changes()
-        self.sizes.follow(self.store)
+        self.tracker.process_new_writes(self.store)
 
-    def stored(self, prefix: bytes = b"") -> tuple[int, int, int]:
+    def get_actual_usage(self, prefix: bytes = b"") -> tuple[int, int, int]:
         """Keys, live bytes and history, by a look at every record."""
         keys = live = history = 0
         for revision, record in self.backend.scan(Bucket.KEY):
-            key = key_of(record)
+            key = decode_key(record)
             if not key.startswith(prefix):
                 continue
-            if self.store.index.live(key) == RevKey(revision):
-                keys, live = keys + 1, live + room(len(record))
+            if self.store.index.current_revision(key) == RevKey(revision):
+                keys, live = keys + 1, live + estimate_size_on_disk(len(record))
             else:
-                history += room(len(record))
+                history += estimate_size_on_disk(len(record))
         return keys, live, history
 
-    def known(self, prefix: bytes = b"") -> tuple[int, int, int]:
+    def get_tracked_usage(self, prefix: bytes = b"") -> tuple[int, int, int]:
         """The same, as it was counted."""
-        below = [one for name, one in self.sizes.sizes.items() if name.startswith(prefix)]
+        matching = [size for name, size in self.tracker.sizes.items() if name.startswith(prefix)]
         return (
-            round(sum(one.keys for one in below)),
-            round(sum(one.live for one in below)),
-            round(sum(one.history for one in below)),
+            round(sum(size.keys for size in matching)),
+            round(sum(size.live for size in matching)),
+            round(sum(size.history for size in matching)),
         )
 
-    def count(self) -> bool:
+    def run_scan_step(self) -> bool:
         """Do a step of the first count. Whether it has ended."""
-        self.sizes._next = 0.0
-        self.sizes.follow(self.store)
-        self.sizes.count(0.001)
-        return self.sizes.counted is not None
+        self.tracker._next_scan_at = 0.0
+        self.tracker.process_new_writes(self.store)
+        self.tracker.advance_scan(0.001)
+        return self.tracker.scanned_at is not None
 
-    def count_all(self) -> None:
-        while not self.count():
+    def run_full_scan(self) -> None:
+        while not self.run_scan_step():
             pass
 
 
-def test_writes_during_a_count_and_after_it_are_counted_once(tmp_path: Path) -> None:
-    site, seed = Site(tmp_path), session_seed()
-    chance = random.Random(seed)
+def test_writes_during_and_after_scan_are_counted_once(tmp_path: Path) -> None:
+    harness, seed = SpaceTrackerHarness(tmp_path), get_session_seed()
+    rng = random.Random(seed)
 
-    def write() -> None:
-        key = b"/app/%d/%d" % (chance.randrange(5), chance.randrange(60))
-        if chance.random() < 0.2:
-            site.delete(key)
+    def write_random_key() -> None:
+        key = b"/app/%d/%d" % (rng.randrange(5), rng.randrange(60))
+        if rng.random() < 0.2:
+            harness.delete(key)
         else:
-            site.put(key, chance.choice((0, 10, 300, 3000, 70_000)))
-        site.sizes.tick()
+            harness.put(key, rng.choice((0, 10, 300, 3000, 70_000)))
+        harness.tracker.record_due_samples()
 
     for _ in range(800):
-        write()
+        write_random_key()
     for _ in range(60):  # a long history, which is counted bit by bit
-        site.put(b"/app/2/counter", 5)
-    while not site.count():
-        write()
-    assert site.known() == site.stored(), seed
+        harness.put(b"/app/2/counter", 5)
+    while not harness.run_scan_step():
+        write_random_key()
+    assert harness.get_tracked_usage() == harness.get_actual_usage(), seed
     for _ in range(200):
-        write()
-    assert site.known() == site.stored(), seed
-    assert site.known(b"/app/3/") == site.stored(b"/app/3/"), seed
+        write_random_key()
+    assert harness.get_tracked_usage() == harness.get_actual_usage(), seed
+    assert harness.get_tracked_usage(b"/app/3/") == harness.get_actual_usage(b"/app/3/"), seed
 
 
-def test_a_million_prefixes_take_no_more_memory_than_some(tmp_path: Path) -> None:
-    site = Site(tmp_path)
+def test_number_of_tracked_prefixes_is_bounded(tmp_path: Path) -> None:
+    harness = SpaceTrackerHarness(tmp_path)
     for number in range(8000):
-        site.store.put(b"/s/%d/state" % number, b"", LeaseID(0))
+        harness.store.put(b"/s/%d/state" % number, b"", LeaseID(0))
     for _ in range(50):
-        site.store.put(b"/large/a", b"x" * 30_000, LeaseID(0))
-    site.store.take_changes()
-    site.count_all()
-    assert len(site.sizes.sizes) <= MOST
-    assert site.known() == site.stored()
-    assert site.known(b"/large/") == site.stored(b"/large/")
+        harness.store.put(b"/large/a", b"x" * 30_000, LeaseID(0))
+    harness.store.take_changes()
+    harness.run_full_scan()
+    assert len(harness.tracker.sizes) <= MAX_PREFIXES
+    assert harness.get_tracked_usage() == harness.get_actual_usage()
+    assert harness.get_tracked_usage(b"/large/") == harness.get_actual_usage(b"/large/")
 
 
-def test_what_a_compaction_would_free_is_what_it_frees(tmp_path: Path) -> None:
-    site, seed = Site(tmp_path), session_seed()
-    chance = random.Random(seed)
+def test_predicted_compaction_savings_are_exact(tmp_path: Path) -> None:
+    harness, seed = SpaceTrackerHarness(tmp_path), get_session_seed()
+    rng = random.Random(seed)
     for number in range(600):
         if number == 400:
-            site.sizes.fills.append(Fill(site.now - HOUR, 0, site.store.rev))
-        key = b"k%d" % chance.randrange(40)
-        if chance.random() < 0.3:
-            site.delete(key)
+            harness.tracker.minute_samples.append(
+                DbSizeSample(harness.now - SECONDS_PER_HOUR, 0, harness.store.rev)
+            )
+        key = b"k%d" % rng.randrange(40)
+        if rng.random() < 0.3:
+            harness.delete(key)
         else:
-            site.put(key, chance.randrange(100))
-    site.count_all()
-    last = site.sizes.last
-    assert last is not None
-    ((seconds, revision),) = last.revisions.items()
-    before = sum(site.stored()[1:])
-    site.backend.commit_now()
-    carry_out(site.store.compact(revision))
-    assert last.freed[seconds] == before - sum(site.stored()[1:]), seed
+            harness.put(key, rng.randrange(100))
+    harness.run_full_scan()
+    last_scan = harness.tracker.last_scan
+    assert last_scan is not None
+    ((seconds, revision),) = last_scan.revisions.items()
+    before = sum(harness.get_actual_usage()[1:])
+    harness.backend.commit_now()
+    run_compaction_sync(harness.store.compact(revision))
+    assert last_scan.freed[seconds] == before - sum(harness.get_actual_usage()[1:]), seed
 
 
 @pytest.mark.slow
-def test_a_crowd_of_changes_is_counted_by_some(tmp_path: Path) -> None:
-    site = Site(tmp_path)
-    site.put(b"/a/x", 0)
-    site.count_all()
+def test_burst_of_changes_is_estimated_by_sampling(tmp_path: Path) -> None:
+    harness = SpaceTrackerHarness(tmp_path)
+    harness.put(b"/a/x", 0)
+    harness.run_full_scan()
     for _ in range(20):
-        site.sizes.tick()
+        harness.tracker.record_due_samples()
         for number in range(5000):
-            site.store.put(b"/b/%d" % (number % 9), b"x" * 100, LeaseID(0))
-        site.tell()
-    keys, live, history = site.known(b"/b/")
-    truth = site.stored(b"/b/")
-    assert live + history == pytest.approx(sum(truth[1:]), rel=0.1)
+            harness.store.put(b"/b/%d" % (number % 9), b"x" * 100, LeaseID(0))
+        harness.notify_tracker()
+    keys, live, history = harness.get_tracked_usage(b"/b/")
+    expected = harness.get_actual_usage(b"/b/")
+    assert live + history == pytest.approx(sum(expected[1:]), rel=0.1)
     assert keys < 200
 
 
-def fills(*sizes: tuple[float, int]) -> list[Fill]:
-    return [Fill(-before, used, 1) for before, used in sizes]
+def make_size_samples(*sizes: tuple[float, int]) -> list[DbSizeSample]:
+    return [DbSizeSample(-age, used, 1) for age, used in sizes]
 
 
-def test_the_trend_that_matters_is_the_one_that_fills_the_database_first() -> None:
-    quiet = fills((DAY, 0), (HOUR, 23_000), (600, 23_900), (60, 23_990))
-    assert trend(quiet, Fill(0, 24_000, 1), 10**9) == pytest.approx(24_000 / DAY)
+def test_growth_rate_uses_trend_that_fills_database_first() -> None:
+    quiet = make_size_samples(
+        (SECONDS_PER_DAY, 0), (SECONDS_PER_HOUR, 23_000), (600, 23_900), (60, 23_990)
+    )
+    assert estimate_growth_rate(quiet, DbSizeSample(0, 24_000, 1), 10**9) == pytest.approx(
+        24_000 / SECONDS_PER_DAY
+    )
     # Compactions take back what was written since the last one.
-    teeth = fills((DAY, 50_000), (HOUR, 50_000), (600, 90_000), (60, 99_000))
-    assert trend(teeth, Fill(0, 50_000, 1), 10**9) == 0
-    flood = fills((DAY, 0), (HOUR, 0), (600, 0), (60, 0))
-    assert trend(flood, Fill(0, 6_000_000, 1), 50_000_000) == pytest.approx(100_000)
+    sawtooth = make_size_samples(
+        (SECONDS_PER_DAY, 50_000), (SECONDS_PER_HOUR, 50_000), (600, 90_000), (60, 99_000)
+    )
+    assert estimate_growth_rate(sawtooth, DbSizeSample(0, 50_000, 1), 10**9) == 0
+    flood = make_size_samples((SECONDS_PER_DAY, 0), (SECONDS_PER_HOUR, 0), (600, 0), (60, 0))
+    assert estimate_growth_rate(flood, DbSizeSample(0, 6_000_000, 1), 50_000_000) == pytest.approx(
+        100_000
+    )
     # What has begun a moment ago is not spread over a minute.
-    flood += fills((6, 0))
-    assert trend(flood, Fill(0, 6_000_000, 1), 50_000_000) == pytest.approx(1_000_000)
+    flood += make_size_samples((6, 0))
+    assert estimate_growth_rate(flood, DbSizeSample(0, 6_000_000, 1), 50_000_000) == pytest.approx(
+        1_000_000
+    )
 
 
-def test_nobody_knows_the_trend_at_first() -> None:
-    assert trend([], Fill(0, 5, 1), 100) is None
-    assert trend(fills((30, 0)), Fill(0, 5, 1), 100) is None
-    assert trend(fills((300, 0)), Fill(0, 5, 1), 10**9) is None
+def test_growth_rate_is_unknown_without_enough_history() -> None:
+    assert estimate_growth_rate([], DbSizeSample(0, 5, 1), 100) is None
+    assert estimate_growth_rate(make_size_samples((30, 0)), DbSizeSample(0, 5, 1), 100) is None
+    assert estimate_growth_rate(make_size_samples((300, 0)), DbSizeSample(0, 5, 1), 10**9) is None

@@ -9,12 +9,12 @@ from pathlib import Path
 from kvorum.testing import Cluster
 
 
-def test_that_is_killed(kvorum_cluster: Cluster) -> None:
+def test_pytest_is_killed_while_member_is_paused(kvorum_cluster: Cluster) -> None:
     first = kvorum_cluster.members[0]
-    if not (fork := os.fork()):  # what a test forked goes on, with copies of all our sockets
+    if not (child_pid := os.fork()):  # what a test forked goes on, with copies of all our sockets
         signal.pause()
     first.pause()
-    lives = [member._running().pid for member in kvorum_cluster.members]
-    pids = [fork, first._template._process.pid, *lives]
+    member_pids = [member._require_process().pid for member in kvorum_cluster.members]
+    pids = [child_pid, first._fork_server._process.pid, *member_pids]
     Path("pids").write_text(" ".join(map(str, pids)))
     os.kill(os.getpid(), signal.SIGKILL)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 
 
-def test_nothing() -> None:
+def test_plugin_imports_few_modules() -> None:
     assert "kvorum.testing.plugin" in sys.modules
-    ours = [name for name in sys.modules if name.startswith("kvorum")]
-    assert len(ours) < 10, ours
+    modules = [name for name in sys.modules if name.startswith("kvorum")]
+    assert len(modules) < 10, modules
     assert sys.modules.keys().isdisjoint({"uvloop", "lmdb", "google.protobuf", "cryptography"})

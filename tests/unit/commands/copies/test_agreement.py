@@ -7,138 +7,159 @@ from itertools import count
 
 import pytest
 
-from kvorum.commands.copies.addresses import AddressList
-from kvorum.commands.copies.agreement import CopyStage, CopyState, Greeting, advance
-from kvorum.commands.copies.seats import Request, Seat, next_change
-from kvorum.commands.up.errors import Trouble
+from kvorum.commands.copies.addresses import NodeAddressList
+from kvorum.commands.copies.agreement import (
+    NodeStage,
+    NodeStatus,
+    PersistentNodeState,
+    advance_bootstrap,
+)
+from kvorum.commands.copies.seats import MemberHealth, NodePreferences, plan_membership_change
+from kvorum.commands.up.errors import SetupError
 
 
-class World:
+class BootstrapSimulation:
     """Copies that greet each other one message at a time, so that what they know is out of date."""
 
     def __init__(self, seed: int, addresses: str) -> None:
         self.random = random.Random(seed)
-        self.all = tuple(addresses)
-        self._numbers = count()
-        self.copies = {one: Greeting(one, self._empty(), self.all, 3) for one in self.all}
-        self._heard: dict[str, dict[str, Greeting | str]] = {one: {} for one in self.all}
-        self.created: set[str] = set()
+        self.addresses = tuple(addresses)
+        self._counter = count()
+        self.nodes = {
+            address: NodeStatus(address, self._make_empty_state(), self.addresses, 3)
+            for address in self.addresses
+        }
+        self._received: dict[str, dict[str, NodeStatus | str]] = {
+            address: {} for address in self.addresses
+        }
+        self.created_clusters: set[str] = set()
 
-    def _empty(self) -> CopyState:
-        return CopyState(f"disk{next(self._numbers)}")
+    def _make_empty_state(self) -> PersistentNodeState:
+        return PersistentNodeState(f"disk{next(self._counter)}")
 
     def restart(self, address: str, *, view: tuple[str, ...] = (), wipe: bool = False) -> None:
-        own = self.copies[address]
-        state = self._empty() if wipe else own.state
-        self.copies[address] = own._replace(view=view or own.view, state=state)
-        self._heard[address] = {}
+        status = self.nodes[address]
+        state = self._make_empty_state() if wipe else status.state
+        self.nodes[address] = status._replace(view=view or status.view, state=state)
+        self._received[address] = {}
 
-    def step(self, address: str, *, loss: float) -> None:
-        own, heard = self.copies[address], self._heard[address]
-        promised = dict(own.state.charter.copies) if own.state.charter else {}
-        missing = sorted({*own.view, *promised} - {address, *heard})
+    def step(self, address: str, *, loss_rate: float) -> None:
+        status, received = self.nodes[address], self._received[address]
+        participants = dict(status.state.charter.copies) if status.state.charter else {}
+        missing = sorted({*status.view, *participants} - {address, *received})
         if missing:
             other = self.random.choice(missing)
-            heard[other] = "is down" if self.random.random() < loss else self.copies[other]
-        elif not own.state.cluster:
-            state, _ = advance(own, heard, f"token{next(self._numbers)}")
-            self.copies[address], self._heard[address] = own._replace(state=state), {}
-            self.created |= {state.cluster} - {""}
+            received[other] = "is down" if self.random.random() < loss_rate else self.nodes[other]
+        elif not status.state.cluster:
+            state, _ = advance_bootstrap(status, received, f"token{next(self._counter)}")
+            self.nodes[address], self._received[address] = status._replace(state=state), {}
+            self.created_clusters |= {state.cluster} - {""}
 
-    def settle(self) -> None:
-        for address in self.all:
-            self.restart(address, view=self.all)
+    def converge(self) -> None:
+        for address in self.addresses:
+            self.restart(address, view=self.addresses)
         for _ in range(60):
-            for address in self.all:
-                self.step(address, loss=0)
+            for address in self.addresses:
+                self.step(address, loss_rate=0)
 
 
 def test_changing_views_and_crashes_end_in_exactly_one_cluster() -> None:
-    early = 0
+    created_during_faults = 0
     for seed in range(300):
-        world = World(seed, "abcde")
-        pick = world.random
+        simulation = BootstrapSimulation(seed, "abcde")
+        rng = simulation.random
         # Copies that share a view can agree, and these views overlap in a single copy.
-        views = [tuple("abc"), tuple("cde"), tuple("bcd"), tuple("ab"), world.all]
+        views = [tuple("abc"), tuple("cde"), tuple("bcd"), tuple("ab"), simulation.addresses]
         for _ in range(400):
-            if pick.random() < 0.04:
-                view = pick.choice(views)
+            if rng.random() < 0.04:
+                view = rng.choice(views)
                 for address in view:
-                    if pick.random() < 0.9:
-                        world.restart(address, view=view)
-            world.step(pick.choice(world.all), loss=0.05)
-        early += len(world.created)
-        world.settle()
-        assert len(world.created) == 1, seed
-        stages = [one.state.stage for one in world.copies.values()]
-        assert (stages.count(CopyStage.FOUNDER), stages.count(CopyStage.SPARE)) == (3, 2), seed
-    assert 30 < early < 300, "the faults must neither prevent nor miss the creation"
+                    if rng.random() < 0.9:
+                        simulation.restart(address, view=view)
+            simulation.step(rng.choice(simulation.addresses), loss_rate=0.05)
+        created_during_faults += len(simulation.created_clusters)
+        simulation.converge()
+        assert len(simulation.created_clusters) == 1, seed
+        stages = [node.state.stage for node in simulation.nodes.values()]
+        assert (stages.count(NodeStage.BOOTSTRAPPING), stages.count(NodeStage.STANDBY)) == (3, 2), (
+            seed
+        )
+    assert 30 < created_during_faults < 300, "the faults must neither prevent nor miss the creation"
 
 
-@pytest.mark.parametrize("kept", "abcde")
-def test_one_directory_of_a_fixed_list_prevents_a_second_cluster(kept: str) -> None:
-    world = World(0, "abcde")
-    world.settle()
-    others = [address for address in world.all if address != kept]
+@pytest.mark.parametrize("survivor", "abcde")
+def test_one_surviving_data_dir_prevents_second_cluster(survivor: str) -> None:
+    simulation = BootstrapSimulation(0, "abcde")
+    simulation.converge()
+    others = [address for address in simulation.addresses if address != survivor]
     for address in others:
-        world.restart(address, wipe=True)
-    world.settle()
-    assert len(world.created) == 1
-    assert {world.copies[address].state.stage for address in others} == {CopyStage.SPARE}
+        simulation.restart(address, wipe=True)
+    simulation.converge()
+    assert len(simulation.created_clusters) == 1
+    assert {simulation.nodes[address].state.stage for address in others} == {NodeStage.STANDBY}
 
 
-def test_a_promise_is_kept_if_the_coordinator_loses_its_directory() -> None:
+def test_accepted_proposal_is_kept_if_coordinator_loses_its_data() -> None:
     """It may have committed, and run the cluster together with the third copy."""
-    world = World(0, "abc")
-    while world.copies["b"].state.stage is CopyStage.EMPTY:
+    simulation = BootstrapSimulation(0, "abc")
+    while simulation.nodes["b"].state.stage is NodeStage.EMPTY:
         for address in "ab":
-            world.step(address, loss=0)
-    promised = world.copies["b"].state
-    world.restart("a", wipe=True)
-    world.settle()
-    assert (world.copies["b"].state, world.created) == (promised, set())
+            simulation.step(address, loss_rate=0)
+    accepted_state = simulation.nodes["b"].state
+    simulation.restart("a", wipe=True)
+    simulation.converge()
+    assert (simulation.nodes["b"].state, simulation.created_clusters) == (accepted_state, set())
 
 
-def test_a_copy_that_may_not_create_a_cluster_prevents_it() -> None:
-    world = World(0, "abc")
-    world.copies["c"] = world.copies["c"]._replace(may_found=False)
-    world.settle()
-    assert not world.created
+def test_node_that_may_not_bootstrap_blocks_cluster_creation() -> None:
+    simulation = BootstrapSimulation(0, "abc")
+    simulation.nodes["c"] = simulation.nodes["c"]._replace(may_found=False)
+    simulation.converge()
+    assert not simulation.created_clusters
 
 
-def test_an_empty_copy_does_not_choose_between_two_clusters() -> None:
-    others = {one: Greeting(one, CopyState(one, CopyStage.MEMBER, one)) for one in "bc"}
-    with pytest.raises(Trouble, match="b and c belong to different clusters"):
-        advance(Greeting("a", CopyState("a"), tuple("abc"), 3), others, "new")
+def test_empty_node_refuses_to_choose_between_two_clusters() -> None:
+    others = {
+        address: NodeStatus(address, PersistentNodeState(address, NodeStage.MEMBER, address))
+        for address in "bc"
+    }
+    with pytest.raises(SetupError, match="b and c belong to different clusters"):
+        advance_bootstrap(NodeStatus("a", PersistentNodeState("a"), tuple("abc"), 3), others, "new")
 
 
-A, B, C, D = (Seat(number, address) for number, address in enumerate("abcd"))
+A, B, C, D = (MemberHealth(number, address) for number, address in enumerate("abcd"))
 
 
 @pytest.mark.parametrize(
-    ("seats", "spares", "expected"),
+    ("member_states", "standbys", "expected"),
     [
         ([A, B, C], "d", None),
-        ([A, B, C._replace(away=59)], "d", None),
-        ([A, B, C._replace(away=600)], "", None),
-        ([A, B, C._replace(away=60)], "d", "remove c"),
+        ([A, B, C._replace(downtime=59)], "d", None),
+        ([A, B, C._replace(downtime=600)], "", None),
+        ([A, B, C._replace(downtime=60)], "d", "remove c"),
         ([A, B], "de", "add d"),
-        ([A, B._replace(away=60)], "d", "add d"),
+        ([A, B._replace(downtime=60)], "d", "add d"),
         ([A, B, D._replace(learner=True)], "e", "promote d"),
-        ([A, B, D._replace(learner=True, away=10)], "e", "remove d"),
-        ([A, B, C._replace(is_lost=True)], "c", "remove c"),
-        ([A, B, C._replace(leaves=True)], "", None),
-        ([A, B, C._replace(leaves=True)], "d", "add d"),
-        ([A, B, C._replace(leaves=True), D], "", "remove c"),
-        ([A._replace(leaves=True), B, C, D], "", "transfer leadership to b"),
-        ([A, B._replace(away=3), C._replace(leaves=True)], "d", "remove b"),
+        ([A, B, D._replace(learner=True, downtime=10)], "e", "remove d"),
+        ([A, B, C._replace(has_lost_data=True)], "c", "remove c"),
+        ([A, B, C._replace(is_leaving=True)], "", None),
+        ([A, B, C._replace(is_leaving=True)], "d", "add d"),
+        ([A, B, C._replace(is_leaving=True), D], "", "remove c"),
+        ([A._replace(is_leaving=True), B, C, D], "", "transfer leadership to b"),
+        ([A, B._replace(downtime=3), C._replace(is_leaving=True)], "d", "remove b"),
     ],
 )
-def test_the_next_change(seats: list[Seat], spares: str, expected: str | None) -> None:
-    requests = [Request(one.address, 3, leaves=one.leaves) for one in seats if not one.away]
-    requests += [Request(address, 3) for address in spares]
-    change = next_change(seats, requests, leader=A.id, patience=60)
-    assert (change and f"{change.verb} {change.address}") == expected
+def test_policy_picks_next_membership_change(
+    member_states: list[MemberHealth], standbys: str, expected: str | None
+) -> None:
+    requests = [
+        NodePreferences(member.address, 3, is_leaving=member.is_leaving)
+        for member in member_states
+        if not member.downtime
+    ]
+    requests += [NodePreferences(address, 3) for address in standbys]
+    change = plan_membership_change(member_states, requests, leader=A.id, replace_after=60)
+    assert (change and f"{change.action} {change.address}") == expected
 
 
 @pytest.mark.parametrize(
@@ -166,26 +187,38 @@ def test_the_next_change(seats: list[Seat], spares: str, expected: str | None) -
         ("abc", "a3 b3 d5 e5", "abc"),
     ],
 )
-def test_resizing(voters: str, running: str, expected: str) -> None:
+def test_resizing_converges_to_expected_voters(voters: str, running: str, expected: str) -> None:
     """``a3-`` is the copy a with ``members=3``, which is leaving. Each lists as many copies as it
     asks for. The first one leads, and voters that are not running have been away for 5 seconds."""
-    requests = [Request(w[0], int(w[1]), "abcde"[: int(w[1])], "-" in w) for w in running.split()]
-    leaves = {one.address: one.leaves for one in requests}
+    requests = [
+        NodePreferences(spec[0], int(spec[1]), "abcde"[: int(spec[1])], "-" in spec)
+        for spec in running.split()
+    ]
+    leaves = {request.address: request.is_leaving for request in requests}
     members, leader = set(voters), ord(running[0])
     for _ in range(10):
-        seats = [
-            Seat(ord(one), one, away=0 if one in leaves else 5, leaves=leaves.get(one, False))
-            for one in sorted(members)
+        member_states = [
+            MemberHealth(
+                ord(address),
+                address,
+                downtime=0 if address in leaves else 5,
+                is_leaving=leaves.get(address, False),
+            )
+            for address in sorted(members)
         ]
-        if (change := next_change(seats, requests, leader=leader, patience=60)) is None:
+        if (
+            change := plan_membership_change(
+                member_states, requests, leader=leader, replace_after=60
+            )
+        ) is None:
             break
-        if change.verb == "transfer leadership to":
+        if change.action == "transfer leadership to":
             leader = change.id
             continue
         assert change.id != leader
         members ^= {change.address}
-        if change.verb == "remove" and leaves.get(change.address):
-            requests = [one for one in requests if one.address != change.address]
+        if change.action == "remove" and leaves.get(change.address):
+            requests = [request for request in requests if request.address != change.address]
     assert (change, "".join(sorted(members))) == (None, expected)
 
 
@@ -198,6 +231,6 @@ def test_resizing(voters: str, running: str, expected: str) -> None:
         ("127.0.0.1 127.0.0.2 127.0.0.3", 'such as address="127.0.0.1:2379"'),
     ],
 )
-def test_lists_that_cannot_work(entries: str, error: str) -> None:
-    with pytest.raises(Trouble, match=error):
-        AddressList(entries.split(), 3).own()
+def test_invalid_address_lists_are_rejected(entries: str, error: str) -> None:
+    with pytest.raises(SetupError, match=error):
+        NodeAddressList(entries.split(), 3).find_own_address()

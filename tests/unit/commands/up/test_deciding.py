@@ -6,14 +6,19 @@ import os
 
 import pytest
 
-from kvorum.commands.up.attending import may_grow, outlook
-from kvorum.commands.up.decide import MOST_QUOTA, choose_name, place, quota
-from kvorum.commands.up.errors import Trouble
-from kvorum.commands.up.home import folder_for
-from kvorum.commands.up.main import parser
-from kvorum.commands.up.tokens import NO_AUTHORITY, new_token, parse_token
+from kvorum.commands.up.attending import describe_fault_tolerance, expects_more_members
+from kvorum.commands.up.decide import (
+    MAX_QUOTA_BYTES,
+    choose_addresses,
+    choose_member_name,
+    choose_quota_bytes,
+)
+from kvorum.commands.up.errors import SetupError
+from kvorum.commands.up.home import get_default_member_path
+from kvorum.commands.up.main import build_parser
+from kvorum.commands.up.tokens import NO_CA_HASH, generate_join_token, parse_join_token
 
-HASH = bytes(range(16))
+CA_HASH = bytes(range(16))
 
 
 @pytest.mark.parametrize(
@@ -28,90 +33,103 @@ HASH = bytes(range(16))
         ("[::]:4000", "[2001:db8::1]", "https://[2001:db8::1]:4000"),
     ],
 )
-def test_where_others_reach_a_member(listen: str, advertise: str, expected: str) -> None:
-    at = place(listen, advertise, "10.0.0.7", tls=True)
-    assert str(at.advertised) == expected
-    assert at.peer_advertised.port == at.advertised.port + 1
-    assert at.peer_listens.port == at.listens.port + 1
+def test_advertised_urls_are_derived_from_flags(listen: str, advertise: str, expected: str) -> None:
+    urls = choose_addresses(listen, advertise, "10.0.0.7", tls=True)
+    assert str(urls.advertise_url) == expected
+    assert urls.peer_advertise_url.port == urls.advertise_url.port + 1
+    assert urls.peer_listen_url.port == urls.listen_url.port + 1
 
 
-def test_a_machine_without_a_way_to_others() -> None:
-    with pytest.raises(Trouble, match="--advertise"):
-        place("0.0.0.0:2379", "", "", tls=True)
-    assert place("127.0.0.1", "", "", tls=False).advertised.scheme == "http"
+def test_wildcard_address_without_default_route_requires_advertise() -> None:
+    with pytest.raises(SetupError, match="--advertise"):
+        choose_addresses("0.0.0.0:2379", "", "", tls=True)
+    assert choose_addresses("127.0.0.1", "", "", tls=False).advertise_url.scheme == "http"
 
 
-@pytest.mark.parametrize("bad", ["", "host:port", "http://10.0.0.1", "unix://a", "10.0.0.1:65535"])
-def test_addresses_that_are_none(bad: str) -> None:
-    with pytest.raises(Trouble):
-        place(bad, "", "", tls=True)
+@pytest.mark.parametrize(
+    "address", ["", "host:port", "http://10.0.0.1", "unix://a", "10.0.0.1:65535"]
+)
+def test_invalid_addresses_are_rejected(address: str) -> None:
+    with pytest.raises(SetupError):
+        choose_addresses(address, "", "", tls=True)
 
 
-def test_names() -> None:
-    assert choose_name("", "db-1.example.com", ()) == "db-1"
-    assert choose_name("", "db", {"db", "db-2"}) == "db-3"
-    assert choose_name("", "my box", ()) == "my-box"
-    assert choose_name("", "db", {"", "other"}) == "db"  # one was added, and has not started
-    assert choose_name("mine", "db", {"db"}) == "mine"
-    with pytest.raises(Trouble, match="--name"):
-        choose_name("db", "x", {"db"})
+def test_member_name_is_unique_and_defaults_to_hostname() -> None:
+    assert choose_member_name("", "db-1.example.com", ()) == "db-1"
+    assert choose_member_name("", "db", {"db", "db-2"}) == "db-3"
+    assert choose_member_name("", "my box", ()) == "my-box"
+    assert choose_member_name("", "db", {"", "other"}) == "db"  # one was added, and has not started
+    assert choose_member_name("mine", "db", {"db"}) == "mine"
+    with pytest.raises(SetupError, match="--name"):
+        choose_member_name("db", "x", {"db"})
 
 
 @pytest.mark.parametrize("flag", ["--name", "--replace"])
 @pytest.mark.parametrize("name", ["", "a,b", "a=b"])
-def test_names_that_no_member_can_have(flag: str, name: str) -> None:
+def test_invalid_member_names_are_rejected(flag: str, name: str) -> None:
     with pytest.raises(SystemExit):  # before anything is done
-        parser().parse_args([flag, name])
+        build_parser().parse_args([flag, name])
 
 
-def test_the_quota_follows_the_disk() -> None:
-    assert quota(4 << 30) == 1 << 30
-    assert quota(1 << 40) == MOST_QUOTA
+def test_quota_scales_with_disk_size() -> None:
+    assert choose_quota_bytes(4 << 30) == 1 << 30
+    assert choose_quota_bytes(1 << 40) == MAX_QUOTA_BYTES
 
 
-def test_what_members_can_bear() -> None:
-    assert "two more" in outlook(1)
-    assert "one more" in outlook(2)
-    assert outlook(3) == "3 members vote, so the cluster survives the loss of any 1 of them."
-    assert outlook(5) == "5 members vote, so the cluster survives the loss of any 2 of them."
-    assert "n2 is not responding, so the cluster cannot survive another" in outlook(3, ["n2"])
-    assert "survives the loss of 1 more" in outlook(5, ["n2"])
+def test_fault_tolerance_message_reflects_voters() -> None:
+    assert "two more" in describe_fault_tolerance(1)
+    assert "one more" in describe_fault_tolerance(2)
+    assert (
+        describe_fault_tolerance(3)
+        == "3 members vote, so the cluster survives the loss of any 1 of them."
+    )
+    assert (
+        describe_fault_tolerance(5)
+        == "5 members vote, so the cluster survives the loss of any 2 of them."
+    )
+    assert (
+        "n2 is not responding, so the cluster cannot survive another"
+        in describe_fault_tolerance(3, ["n2"])
+    )
+    assert "survives the loss of 1 more" in describe_fault_tolerance(5, ["n2"])
 
 
-def test_a_restart_in_a_complete_cluster_prints_no_token() -> None:
-    assert not may_grow(3, is_new=False)
-    assert may_grow(2, is_new=False)
-    assert may_grow(3, is_new=True)
+def test_restart_in_complete_cluster_prints_no_token() -> None:
+    assert not expects_more_members(3, is_new=False)
+    assert expects_more_members(2, is_new=False)
+    assert expects_more_members(3, is_new=True)
 
 
-def test_where_its_files_are(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_member_dir_depends_on_user_and_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 0)
-    assert folder_for({}) == "/var/lib/kvorum"
-    assert folder_for({"KVORUM_DIR": "/srv/kv"}) == "/srv/kv"
+    assert get_default_member_path({}) == "/var/lib/kvorum"
+    assert get_default_member_path({"KVORUM_DIR": "/srv/kv"}) == "/srv/kv"
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
-    assert folder_for({"XDG_DATA_HOME": "/home/ada/data"}) == "/home/ada/data/kvorum"
+    assert get_default_member_path({"XDG_DATA_HOME": "/home/ada/data"}) == "/home/ada/data/kvorum"
 
 
-def test_a_token_says_what_was_put_in() -> None:
-    token = new_token("[2001:db8::1]:2379", HASH, "password")
-    assert parse_token(f" {token}\n") == token
+def test_token_round_trips() -> None:
+    token = generate_join_token("[2001:db8::1]:2379", CA_HASH, "password")
+    assert parse_join_token(f" {token}\n") == token
     assert token.url == "https://[2001:db8::1]:2379"
-    assert new_token("a:1", NO_AUTHORITY, "password").url == "http://a:1"
+    assert generate_join_token("a:1", NO_CA_HASH, "password").url == "http://a:1"
     assert str(token).rpartition(".")[2] not in repr(token)
 
 
-def test_a_token_that_was_changed() -> None:
+def test_corrupt_token_is_rejected() -> None:
     # Not a random one, because the checksum has one byte, and misses 1 in 256 changes.
-    text = str(new_token("10.0.0.1:2379", HASH, "")._replace(id=bytes(12), secret=bytes(16)))
-    for wrong in (text[:-4], text[:-1], f"{text}AAAA", text.replace("10.0", "10.9")):
-        with pytest.raises(Trouble, match="is damaged"):
-            parse_token(wrong)
-    with pytest.raises(Trouble, match="not a join token"):
-        parse_token("")
+    text = str(
+        generate_join_token("10.0.0.1:2379", CA_HASH, "")._replace(id=bytes(12), secret=bytes(16))
+    )
+    for corrupted in (text[:-4], text[:-1], f"{text}AAAA", text.replace("10.0", "10.9")):
+        with pytest.raises(SetupError, match="is damaged"):
+            parse_join_token(corrupted)
+    with pytest.raises(SetupError, match="not a join token"):
+        parse_join_token("")
 
 
-def test_a_token_of_an_earlier_version() -> None:
+def test_token_from_earlier_version_is_rejected() -> None:
     """Its cluster would send the secrets of all members in a form that the token can read later."""
     text = "kv1.10.0.0.1:2379.AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8j"
-    with pytest.raises(Trouble, match="earlier version"):
-        parse_token(text)
+    with pytest.raises(SetupError, match="earlier version"):
+        parse_join_token(text)

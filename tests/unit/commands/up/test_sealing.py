@@ -6,17 +6,25 @@ import base64
 
 import pytest
 
-from kvorum.commands.up.sealing import make_request, new_private_key, read_request, seal, unseal
+from kvorum.commands.up.sealing import (
+    decrypt_join_response,
+    encrypt_join_response,
+    generate_private_key,
+    make_join_request,
+    parse_join_request,
+)
 
 SECRET = b"of the token"
-OWN = new_private_key()
-REQUEST = make_request(OWN, "n2 at 10.0.0.2:2379")
+PRIVATE_KEY = generate_private_key()
+REQUEST = make_join_request(PRIVATE_KEY, "n2 at 10.0.0.2:2379")
 
 
-def test_there_and_back() -> None:
-    heard = read_request(REQUEST.text(SECRET).encode(), SECRET)
-    assert heard == REQUEST
-    assert unseal(seal(["papers"], heard, SECRET).encode(), OWN, SECRET) == ["papers"]
+def test_request_and_response_round_trip() -> None:
+    received = parse_join_request(REQUEST.encode_signed(SECRET).encode(), SECRET)
+    assert received == REQUEST
+    assert decrypt_join_response(
+        encrypt_join_response(["papers"], received, SECRET).encode(), PRIVATE_KEY, SECRET
+    ) == ["papers"]
 
 
 @pytest.mark.parametrize(
@@ -25,37 +33,37 @@ def test_there_and_back() -> None:
         b"",
         b"\xff",
         b"[" * 4096,
-        REQUEST.text(b"another secret").encode(),
-        REQUEST._replace(who="n3").text(SECRET).encode().replace(b"n3", b"n2"),
-        (REQUEST.text(SECRET) + "x" * 5000).encode(),
-        REQUEST.text(SECRET).upper().encode(),
+        REQUEST.encode_signed(b"another secret").encode(),
+        REQUEST._replace(machine="n3").encode_signed(SECRET).encode().replace(b"n3", b"n2"),
+        (REQUEST.encode_signed(SECRET) + "x" * 5000).encode(),
+        REQUEST.encode_signed(SECRET).upper().encode(),
     ],
 )
-def test_false_requests(value: bytes) -> None:
+def test_forged_or_malformed_requests_are_rejected(value: bytes) -> None:
     with pytest.raises(ValueError, match=r"."):
-        read_request(value, SECRET)
+        parse_join_request(value, SECRET)
 
 
-def test_a_key_with_which_nothing_stays_secret() -> None:
+def test_all_zero_public_key_is_rejected() -> None:
     """Whatever the other side draws, the shared secret would be zero (RFC 7748, section 6.1)."""
     with pytest.raises(ValueError, match=r"."):
-        seal("papers", REQUEST._replace(public_key=bytes(32)), SECRET)
+        encrypt_join_response("papers", REQUEST._replace(public_key=bytes(32)), SECRET)
 
 
-def test_answers_that_are_not_for_this_machine() -> None:
-    sealed = seal("papers", REQUEST, SECRET).encode()
+def test_response_cannot_be_decrypted_with_wrong_key_or_secret() -> None:
+    sealed = encrypt_join_response("papers", REQUEST, SECRET).encode()
     with pytest.raises(ValueError, match="not encrypted for this machine"):
-        unseal(sealed, new_private_key(), SECRET)
+        decrypt_join_response(sealed, generate_private_key(), SECRET)
     with pytest.raises(ValueError, match="not encrypted for this machine"):
-        unseal(sealed, OWN, b"another secret")
+        decrypt_join_response(sealed, PRIVATE_KEY, b"another secret")
 
 
-def test_answers_that_were_changed() -> None:
-    data = base64.b64decode(seal("papers", REQUEST, SECRET))
-    for at in range(len(data)):
-        changed = data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]
+def test_tampered_response_is_rejected() -> None:
+    data = base64.b64decode(encrypt_join_response("papers", REQUEST, SECRET))
+    for offset in range(len(data)):
+        tampered = data[:offset] + bytes([data[offset] ^ 1]) + data[offset + 1 :]
         with pytest.raises(ValueError, match=r"."):
-            unseal(base64.b64encode(changed), OWN, SECRET)
+            decrypt_join_response(base64.b64encode(tampered), PRIVATE_KEY, SECRET)
     for value in (b"", b"!", base64.b64encode(data[:40])):
         with pytest.raises(ValueError, match=r"."):
-            unseal(value, OWN, SECRET)
+            decrypt_join_response(value, PRIVATE_KEY, SECRET)

@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 
-from kvorum.common.config import ConfigError, FlagError, load
+from kvorum.common.config import ConfigError, FlagError, load_config
 
 NUMBERS: Final = (
     "0 1 -1 +5 010 08 0x10 0X1F 0x 0b101 0b2 0o17 1_000 _1 1__0 1_ 1e3 1.0 1,000 -0 --5 ٣"
@@ -27,7 +27,7 @@ URLS: Final = (
     " http://:1 http://a_b:1 http://ä:1 http://a:1:2 http://%31:1 http://a%20b:1 http://a|b:1"
     " unix://a unix:///a unix:a unixs://a:1 http://a:1,http://b:1 http://a:1,"
 )
-FLAGS: Final = {
+FLAG_VALUES: Final = {
     "snapshot-count": [*NUMBERS.split(), "", " 5", "5 "],
     "quota-backend-bytes": [*NUMBERS.split(), ""],
     "max-concurrent-streams": [*NUMBERS.split(), ""],
@@ -50,9 +50,9 @@ FLAGS: Final = {
         "",
     ],
 }
-"""Texts for one flag of each type. What Kvorum refuses on purpose is in `test_bad_urls`."""
+"""Texts for one flag of each type. What Kvorum refuses on purpose is in `test_invalid_urls_are_rejected`."""
 
-YAML: Final = (
+YAML_PREFIXES: Final = (
     "snapshot-count: ",
     "pre-vote: ",
     "corrupt-check-time: ",
@@ -60,7 +60,7 @@ YAML: Final = (
     "log-outputs: ",
     "x: ",
 )
-VALUES: Final = [
+YAML_VALUES: Final = [
     "5",
     "'5'",
     "5.0",
@@ -98,8 +98,8 @@ VALUES: Final = [
     "\t1000",
     "<<",
 ]
-FILES: Final = [
-    *(line + value for line in YAML for value in VALUES),
+CONFIG_FILES: Final = [
+    *(line + value for line in YAML_PREFIXES for value in YAML_VALUES),
     *("name: a\n---\n", "name: a\n---\nname: b", "name: a\n---\n[", "---\n---\nname: a"),
     *(
         "name: a\nname: b",
@@ -111,49 +111,51 @@ FILES: Final = [
         "name: a\r\n",
     ),
 ]
-NOWHERE: Final = "listen-peer-urls: http://203.0.113.1:1\n"
+UNBINDABLE_URL_SETTING: Final = "listen-peer-urls: http://203.0.113.1:1\n"
 """No machine has this address (RFC 5737). So an etcd that accepts a file ends when it listens."""
 
 
-def accepts(*args: str) -> bool:
+def is_accepted_by_kvorum(*args: str) -> bool:
     try:
-        load(list(args), {})
+        load_config(list(args), {})
     except (ConfigError, FlagError):
         return False
     return True
 
 
 @pytest.mark.etcd
-@pytest.mark.parametrize("flag", FLAGS)
-def test_flags(flag: str, new_etcd: Path) -> None:
-    def etcd_accepts(arg: str) -> bool:
-        command = [new_etcd, arg, "--version"]  # flags are read before the version is printed
+@pytest.mark.parametrize("flag", FLAG_VALUES)
+def test_kvorum_accepts_the_same_flag_values_as_etcd(flag: str, etcd37_binary: Path) -> None:
+    def is_accepted_by_etcd(arg: str) -> bool:
+        command = [etcd37_binary, arg, "--version"]  # flags are read before the version is printed
         return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
-    args = [f"--{flag}={text}" for text in FLAGS[flag]]
+    args = [f"--{flag}={text}" for text in FLAG_VALUES[flag]]
     with ThreadPoolExecutor(2) as pool:
-        expected = dict(zip(args, pool.map(etcd_accepts, args), strict=True))
-    assert {arg: accepts(arg, "--version") for arg in args} == expected
+        expected = dict(zip(args, pool.map(is_accepted_by_etcd, args), strict=True))
+    assert {arg: is_accepted_by_kvorum(arg, "--version") for arg in args} == expected
 
 
 @pytest.mark.etcd
-def test_files(new_etcd: Path, tmp_path: Path) -> None:
+def test_kvorum_accepts_every_config_file_that_etcd_accepts(
+    etcd37_binary: Path, tmp_path: Path
+) -> None:
     """Kvorum may accept more: it takes a number where etcd insists on quotes, for one."""
 
-    def etcd_accepts(path: Path) -> bool:
-        command = [new_etcd, f"--config-file={path}"]
-        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-        return "cannot assign requested address" in done.stderr + done.stdout
+    def is_accepted_by_etcd(path: Path) -> bool:
+        command = [etcd37_binary, f"--config-file={path}"]
+        result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+        return "cannot assign requested address" in result.stderr + result.stdout
 
-    paths = [tmp_path / f"{number}.yaml" for number in range(len(FILES))]
-    for path, text in zip(paths, FILES, strict=True):
-        path.write_text(NOWHERE + text)
+    paths = [tmp_path / f"{number}.yaml" for number in range(len(CONFIG_FILES))]
+    for path, text in zip(paths, CONFIG_FILES, strict=True):
+        path.write_text(UNBINDABLE_URL_SETTING + text)
     with ThreadPoolExecutor(2) as pool:
-        expected = list(pool.map(etcd_accepts, paths))
-    assert sum(expected) > len(FILES) / 3, "etcd has ended for another reason"
-    refused = [
+        expected = list(pool.map(is_accepted_by_etcd, paths))
+    assert sum(expected) > len(CONFIG_FILES) / 3, "etcd has ended for another reason"
+    rejected = [
         text
-        for text, path, good in zip(FILES, paths, expected, strict=True)
-        if good and not accepts(f"--config-file={path}")
+        for text, path, is_valid in zip(CONFIG_FILES, paths, expected, strict=True)
+        if is_valid and not is_accepted_by_kvorum(f"--config-file={path}")
     ]
-    assert refused == []
+    assert rejected == []

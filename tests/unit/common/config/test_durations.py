@@ -10,7 +10,7 @@ from kvorum.common import durations
 
 
 @pytest.mark.parametrize(
-    ("text", "nanoseconds", "shown"),
+    ("text", "nanoseconds", "formatted"),
     [
         ("0", 0, "0s"),
         ("-0", 0, "0s"),
@@ -30,9 +30,9 @@ from kvorum.common import durations
         ("7ns", 7, "7ns"),
     ],
 )
-def test_reads_and_shows(text: str, nanoseconds: int, shown: str) -> None:
-    assert durations.parse(text) == nanoseconds
-    assert durations.render(nanoseconds) == shown
+def test_duration_is_parsed_and_formatted(text: str, nanoseconds: int, formatted: str) -> None:
+    assert durations.parse_duration(text) == nanoseconds
+    assert durations.format_duration(nanoseconds) == formatted
 
 
 @pytest.mark.parametrize(
@@ -50,11 +50,11 @@ def test_reads_and_shows(text: str, nanoseconds: int, shown: str) -> None:
         ("3000000h", "longer than 292 years"),
     ],
 )
-def test_refuses(text: str, error: str) -> None:
+def test_invalid_duration_is_rejected(text: str, error: str) -> None:
     with pytest.raises(ValueError, match=error):
-        durations.parse(text)
+        durations.parse_duration(text)
 
 
 @given(st.integers(-durations.MAX_NANOSECONDS, durations.MAX_NANOSECONDS))
-def test_what_is_shown_reads_the_same(nanoseconds: int) -> None:
-    assert durations.parse(durations.render(nanoseconds)) == nanoseconds
+def test_duration_round_trips(nanoseconds: int) -> None:
+    assert durations.parse_duration(durations.format_duration(nanoseconds)) == nanoseconds

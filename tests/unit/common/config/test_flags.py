@@ -8,19 +8,19 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.config import ConfigError, FlagError, Resolved, load
-from kvorum.common.config.args import IGNORED, CommandLine
-from kvorum.common.config.helptext import help_text
-from kvorum.common.config.server import all_settings, flags
-from kvorum.common.config.spec import environment_name
+from kvorum.common.config import ConfigError, FlagError, ResolvedConfig, load_config
+from kvorum.common.config.args import IGNORED_FLAGS, ParsedCommandLine
+from kvorum.common.config.helptext import format_help
+from kvorum.common.config.server import all_settings, get_settings_by_flag
+from kvorum.common.config.spec import flag_to_env_name
 
 ETCD_FLAGS: list[dict[str, Any]] = json.loads(
     (Path(__file__).parent / "etcd_flags.json").read_text()
 )
-BY_NAME = {row["name"]: row for row in ETCD_FLAGS}
-SPECIAL = {"config-file", "version"}
+ETCD_FLAGS_BY_NAME = {row["name"]: row for row in ETCD_FLAGS}
+NON_SETTING_FLAGS = {"config-file", "version"}
 
-GOOD = {
+VALID_BY_TYPE = {
     "bool": "false",
     "int": "7",
     "int64": "-7",
@@ -34,7 +34,7 @@ GOOD = {
     "url list": "http://127.0.0.1:7,http://10.0.0.1:7",
     "Name=bool list": "AllAlpha=true",
 }
-WRONG = {
+INVALID_BY_TYPE = {
     "bool": "maybe",
     "int": "1.5",
     "int64": "9223372036854775808",
@@ -48,31 +48,31 @@ WRONG = {
 }
 
 
-def own(row: dict[str, Any]) -> bool:
-    return row["name"] not in SPECIAL
+def is_setting(row: dict[str, Any]) -> bool:
+    return row["name"] not in NON_SETTING_FLAGS
 
 
-OTHER_DEFAULTS = {"cors": ""}
+DEFAULT_OVERRIDES = {"cors": ""}
 """Ours, where etcd's would let any page that somebody visits read and change keys."""
 
-OWN_FLAGS = [row for row in ETCD_FLAGS if own(row)]
+SETTING_FLAGS = [row for row in ETCD_FLAGS if is_setting(row)]
 
 
-@pytest.mark.parametrize("row", OWN_FLAGS, ids=lambda row: row["name"])
-def test_is_declared_as_in_etcd(row: dict[str, Any]) -> None:
-    made = flags()[row["name"]]
+@pytest.mark.parametrize("row", SETTING_FLAGS, ids=lambda row: row["name"])
+def test_flag_declaration_matches_etcd(row: dict[str, Any]) -> None:
+    setting = get_settings_by_flag()[row["name"]]
     # Where etcd's default is 0, which stands for another value, ours is that value.
-    stands_for_ours = made.zero_is_default and row["default"] in ("", "0", "0s")
-    default = OTHER_DEFAULTS.get(row["name"], row["default"])
-    assert stands_for_ours or made.kind.show(made.default) == default
-    assert (made.yaml or None) == row["yaml"]
-    assert made.section == row["section"]
-    assert environment_name(made.name) == row["env"]
-    assert made.text.endswith(".")
-    assert f"\n  --{made.name} '" in help_text()
+    is_placeholder = setting.zero_is_default and row["default"] in ("", "0", "0s")
+    default = DEFAULT_OVERRIDES.get(row["name"], row["default"])
+    assert is_placeholder or setting.kind.to_text(setting.default) == default
+    assert (setting.yaml_path or None) == row["yaml"]
+    assert setting.section == row["section"]
+    assert flag_to_env_name(setting.name) == row["env"]
+    assert setting.text.endswith(".")
+    assert f"\n  --{setting.name} '" in format_help()
 
 
-OURS = {
+KVORUM_ONLY_FLAGS = {
     "backup-full",
     "backup-keep",
     "backup-recipient",
@@ -85,9 +85,12 @@ OURS = {
 """Flags at which etcd ends."""
 
 
-def test_declares_nothing_else() -> None:
-    assert flags().keys() | SPECIAL == BY_NAME.keys() | OURS
-    only_in_files = {made.yaml for made in all_settings() if not made.is_flag}
+def test_no_unexpected_settings_are_declared() -> None:
+    assert (
+        get_settings_by_flag().keys() | NON_SETTING_FLAGS
+        == ETCD_FLAGS_BY_NAME.keys() | KVORUM_ONLY_FLAGS
+    )
+    only_in_files = {setting.yaml_path for setting in all_settings() if not setting.is_flag}
     assert only_in_files == {
         "discovery-config.client.max-request-bytes",
         "discovery-config.client.max-recv-bytes",
@@ -98,7 +101,7 @@ def test_declares_nothing_else() -> None:
     }
 
 
-GOOD_WORDS = {
+VALID_BY_FLAG = {
     "log-level": "debug",
     "cors": "http://a.example:80",
     "initial-cluster-state": "existing",
@@ -108,34 +111,34 @@ GOOD_WORDS = {
 
 
 @pytest.mark.parametrize("dashes", ["-", "--"])
-@pytest.mark.parametrize("row", OWN_FLAGS, ids=lambda row: row["name"])
-def test_takes_a_value(row: dict[str, Any], dashes: str) -> None:
+@pytest.mark.parametrize("row", SETTING_FLAGS, ids=lambda row: row["name"])
+def test_flag_accepts_valid_value(row: dict[str, Any], dashes: str) -> None:
     name = row["name"]
-    text = GOOD_WORDS.get(name) or GOOD[row["type"]]
-    expected = flags()[name].kind.parse(text)
-    assert CommandLine([f"{dashes}{name}={text}"]).values == {name: expected}
+    text = VALID_BY_FLAG.get(name) or VALID_BY_TYPE[row["type"]]
+    expected = get_settings_by_flag()[name].kind.parse(text)
+    assert ParsedCommandLine([f"{dashes}{name}={text}"]).values == {name: expected}
     if row["type"] != "bool":
-        assert CommandLine([f"{dashes}{name}", text]).values == {name: expected}
+        assert ParsedCommandLine([f"{dashes}{name}", text]).values == {name: expected}
 
 
-WRONG_WORDS = {"log-level": "loud", "cors": "a.example"}
+INVALID_BY_FLAG = {"log-level": "loud", "cors": "a.example"}
 
 
 @pytest.mark.parametrize(
     "row",
-    [row for row in ETCD_FLAGS if row["type"] in WRONG or row["name"] in WRONG_WORDS],
+    [row for row in ETCD_FLAGS if row["type"] in INVALID_BY_TYPE or row["name"] in INVALID_BY_FLAG],
     ids=lambda row: row["name"],
 )
-def test_refuses_a_wrong_value(row: dict[str, Any]) -> None:
+def test_flag_rejects_invalid_value(row: dict[str, Any]) -> None:
     name = row["name"]
-    text = WRONG_WORDS.get(name) or WRONG[row["type"]]
+    text = INVALID_BY_FLAG.get(name) or INVALID_BY_TYPE[row["type"]]
     with pytest.raises(FlagError, match="invalid") as caught:
-        CommandLine([f"--{name}={text}"])
+        ParsedCommandLine([f"--{name}={text}"])
     assert f'"{text}"' in str(caught.value)
     assert f"-{name}: " in str(caught.value)
-    if own(row):
+    if is_setting(row):
         with pytest.raises(ConfigError, match="invalid value"):
-            load([], {row["env"]: text})
+            load_config([], {row["env"]: text})
 
 
 @pytest.mark.parametrize(
@@ -154,42 +157,42 @@ def test_refuses_a_wrong_value(row: dict[str, Any]) -> None:
         (["--=x"], "bad flag syntax: --=x"),
     ],
 )
-def test_refuses_what_is_no_flag(args: list[str], error: str) -> None:
+def test_unknown_or_malformed_flag_is_rejected(args: list[str], error: str) -> None:
     with pytest.raises(FlagError) as caught:
-        CommandLine(args)
+        ParsedCommandLine(args)
     assert error in str(caught.value)
 
 
 def test_bool_takes_its_value_only_after_an_equals_sign() -> None:
-    line = CommandLine(["--pre-vote", "false"])
-    assert line.values == {"pre-vote": True}
-    assert line.rest == ["false"]
+    command_line = ParsedCommandLine(["--pre-vote", "false"])
+    assert command_line.values == {"pre-vote": True}
+    assert command_line.remaining_args == ["false"]
 
 
 @pytest.mark.parametrize(
     ("args", "rest"), [(["-"], ["-"]), (["--", "--name"], ["--name"]), (["a", "--x"], ["a", "--x"])]
 )
-def test_flags_end_at_the_first_other_argument(args: list[str], rest: list[str]) -> None:
-    assert CommandLine(args).rest == rest
+def test_flags_end_at_first_positional_argument(args: list[str], rest: list[str]) -> None:
+    assert ParsedCommandLine(args).remaining_args == rest
 
 
-def test_other_arguments_are_refused_even_beside_version() -> None:
+def test_positional_argument_is_rejected_even_with_version() -> None:
     with pytest.raises(ConfigError, match='"extra" is not a valid flag'):
-        load(["--version", "extra"], {})
+        load_config(["--version", "extra"], {})
 
 
-@pytest.mark.parametrize("name", sorted(IGNORED))
-def test_flags_of_long_ago_are_dropped(name: str) -> None:
-    assert CommandLine([f"--{name}", f"--{name}=3"]).values == {}
-    assert isinstance(load([], {flag_variable(name): "3"}), Resolved)
+@pytest.mark.parametrize("name", sorted(IGNORED_FLAGS))
+def test_obsolete_flags_are_ignored(name: str) -> None:
+    assert ParsedCommandLine([f"--{name}", f"--{name}=3"]).values == {}
+    assert isinstance(load_config([], {flag_to_env_var(name): "3"}), ResolvedConfig)
 
 
-def flag_variable(name: str) -> str:
+def flag_to_env_var(name: str) -> str:
     return "ETCD_" + name.upper().replace("-", "_")
 
 
 @pytest.mark.parametrize("flag", ["-h", "--help", "-help"])
-def test_asks_for_help(flag: str) -> None:
-    line = load(["--name=a", flag, "--nope"], {})
-    assert not isinstance(line, Resolved)
-    assert line.wants_help
+def test_help_flag_stops_parsing(flag: str) -> None:
+    command_line = load_config(["--name=a", flag, "--nope"], {})
+    assert not isinstance(command_line, ResolvedConfig)
+    assert command_line.wants_help

@@ -9,7 +9,7 @@ from pathlib import Path
 import kvorum
 from kvorum.common.config.server import all_settings
 
-EXCUSED = {
+INTENTIONALLY_UNUSED = {
     "backend-bbolt-freelist-type": "a detail of bbolt, which is not our storage engine",
     "discovery-max-request-bytes": "what we send to a discovery service is tiny",
     "socket-reuse-address": "listeners always set it",
@@ -17,7 +17,7 @@ EXCUSED = {
 }
 
 
-def program() -> str:
+def read_sources() -> str:
     """All sources but those that only parse settings."""
     root = Path(kvorum.__file__).parent
     files = [path for path in root.rglob("*.py") if "config" not in path.relative_to(root).parts]
@@ -26,7 +26,7 @@ def program() -> str:
     return "\n".join(path.read_text() for path in files) + derived
 
 
-def test_every_setting_is_read_or_excused() -> None:
-    text = program()
+def test_every_setting_is_used_or_exempt() -> None:
+    text = read_sources()
     unread = {s.name for s in all_settings() if not re.search(rf"\.{s.attribute}\b", text)}
-    assert unread == EXCUSED.keys()
+    assert unread == INTENTIONALLY_UNUSED.keys()

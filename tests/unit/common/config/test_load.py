@@ -12,74 +12,76 @@ from kvorum.common import config
 from kvorum.common.config import (
     ConfigError,
     FeatureGates,
-    Resolved,
+    ResolvedConfig,
     ServerConfig,
-    load,
+    load_config,
     make_config,
 )
-from kvorum.common.config.resolve import default_host
+from kvorum.common.config.resolve import detect_default_host
 from kvorum.common.net.urls import parse_url
 
 
-def resolved(args: list[str], environment: dict[str, str] | None = None) -> Resolved:
-    found = load(args, environment or {})
-    assert isinstance(found, Resolved)
-    return found
+def load_resolved(args: list[str], environment: dict[str, str] | None = None) -> ResolvedConfig:
+    result = load_config(args, environment or {})
+    assert isinstance(result, ResolvedConfig)
+    return result
 
 
-def settings(*args: str, **environment: str) -> ServerConfig:
-    return resolved(list(args), environment).config
+def load_settings(*args: str, **environment: str) -> ServerConfig:
+    return load_resolved(list(args), environment).config
 
 
-def messages(found: Resolved) -> list[str]:
-    return [notice.msg for notice in found.notices]
+def list_notices(result: ResolvedConfig) -> list[str]:
+    return [notice.msg for notice in result.notices]
 
 
-def from_file(tmp_path: Path, text: str, *args: str) -> Resolved:
+def load_from_file(tmp_path: Path, text: str, *args: str) -> ResolvedConfig:
     path = tmp_path / "kvorum.yaml"
     path.write_text(text)
-    return resolved([f"--config-file={path}", *args])
+    return load_resolved([f"--config-file={path}", *args])
 
 
 class TestEnvironment:
-    def test_sets_what_no_flag_sets(self) -> None:
-        found = resolved(["--name=a"], {"ETCD_MAX_WALS": "9", "PATH": "/bin"})
-        assert (found.config.name, found.config.max_wals) == ("a", 9)
-        assert "recognized and used environment variable" in messages(found)
+    def test_variable_applies_when_flag_is_absent(self) -> None:
+        result = load_resolved(["--name=a"], {"ETCD_MAX_WALS": "9", "PATH": "/bin"})
+        assert (result.config.name, result.config.max_wals) == ("a", 9)
+        assert "recognized and used environment variable" in list_notices(result)
 
-    def test_beside_its_flag_is_refused(self) -> None:
+    def test_variable_conflicting_with_flag_is_rejected(self) -> None:
         with pytest.raises(ConfigError, match=r"conflicting environment variable.*ETCD_NAME"):
-            load(["--name=a"], {"ETCD_NAME": "a"})
+            load_config(["--name=a"], {"ETCD_NAME": "a"})
 
-    def test_empty_is_as_good_as_none(self) -> None:
-        assert settings(ETCD_NAME="").name == "default"
+    def test_empty_variable_is_ignored(self) -> None:
+        assert load_settings(ETCD_NAME="").name == "default"
 
     @pytest.mark.parametrize("variable", ["ETCD_NOPE", "ETCD_UNSUPPORTED_ARCH"])
-    def test_unknown_only_warns(self, variable: str) -> None:
-        found = resolved([], {variable: "x"})
+    def test_unknown_variable_only_warns(self, variable: str) -> None:
+        result = load_resolved([], {variable: "x"})
         assert ("unrecognized environment variable", {"environment_variable": f"{variable}=x"}) in [
-            (notice.msg, notice.fields) for notice in found.notices
+            (notice.msg, notice.fields) for notice in result.notices
         ]
 
 
-class TestFile:
-    def test_makes_flags_and_variables_forgotten(self, tmp_path: Path) -> None:
+class TestConfigFile:
+    def test_flags_and_variables_are_ignored(self, tmp_path: Path) -> None:
         path = tmp_path / "c.yaml"
         path.write_text("name: of-the-file\n")
-        found = resolved(["--name=of-the-flag", f"--config-file={path}"], {"ETCD_MAX_WALS": "9"})
-        assert (found.config.name, found.config.max_wals) == ("of-the-file", 5)
-        assert found.notices[0].msg.startswith("loaded server configuration")
-        assert found.config.config_file == str(path)
+        result = load_resolved(
+            ["--name=of-the-flag", f"--config-file={path}"], {"ETCD_MAX_WALS": "9"}
+        )
+        assert (result.config.name, result.config.max_wals) == ("of-the-file", 5)
+        assert result.notices[0].msg.startswith("loaded server configuration")
+        assert result.config.config_file == str(path)
 
-    def test_capitalizes_the_log_level_as_it_likes(self, tmp_path: Path) -> None:
-        assert from_file(tmp_path, "log-level: Error\n").config.log_level == "error"
-        assert from_file(tmp_path, "log-level: ''\n").config.log_level == "info"
+    def test_log_level_is_case_insensitive(self, tmp_path: Path) -> None:
+        assert load_from_file(tmp_path, "log-level: Error\n").config.log_level == "error"
+        assert load_from_file(tmp_path, "log-level: ''\n").config.log_level == "info"
 
-    def test_may_be_named_by_a_variable(self, tmp_path: Path) -> None:
+    def test_path_can_come_from_environment(self, tmp_path: Path) -> None:
         (tmp_path / "c.yaml").write_text("name: f\n")
-        assert settings(ETCD_CONFIG_FILE=str(tmp_path / "c.yaml")).name == "f"
+        assert load_settings(ETCD_CONFIG_FILE=str(tmp_path / "c.yaml")).name == "f"
 
-    def test_reads_every_kind(self, tmp_path: Path) -> None:
+    def test_every_value_type_is_parsed(self, tmp_path: Path) -> None:
         text = """
             NAME: m1
             initial-cluster: m1=http://localhost:2380
@@ -102,21 +104,21 @@ class TestFile:
             unknown-key: 5
             client-transport-security-x: {a: 1}
         """
-        found = from_file(tmp_path, text)
-        made = found.config
-        assert (made.name, made.snapshot_count, made.pre_vote) == ("m1", 77, False)
-        assert made.corrupt_check_time == 600.0
-        assert [url.port for url in made.listen_client_urls] == [1, 2]
-        assert made.log_outputs == ("/tmp/x.log", "stdout")
-        assert made.cors == ("http://a.example:80",)
-        assert made.host_whitelist == ("a.example", "b.example")
-        assert made.feature_gates.enabled("LeaseCheckpoint")
-        assert made.auto_compaction_retention == "5"
-        assert made.socket_reuse_port
-        assert made.client_cert_allowed_cn == ("one", "two")
-        assert (made.discovery_dial_timeout, made.discovery_user) == (3.0, "u")
-        assert made.wal_dir == ""
-        ignored = [n.fields["key"] for n in found.notices if n.msg.startswith("ignoring unknown")]
+        result = load_from_file(tmp_path, text)
+        settings = result.config
+        assert (settings.name, settings.snapshot_count, settings.pre_vote) == ("m1", 77, False)
+        assert settings.corrupt_check_time == 600.0
+        assert [url.port for url in settings.listen_client_urls] == [1, 2]
+        assert settings.log_outputs == ("/tmp/x.log", "stdout")
+        assert settings.cors == ("http://a.example:80",)
+        assert settings.host_whitelist == ("a.example", "b.example")
+        assert settings.feature_gates.is_enabled("LeaseCheckpoint")
+        assert settings.auto_compaction_retention == "5"
+        assert settings.socket_reuse_port
+        assert settings.client_cert_allowed_cn == ("one", "two")
+        assert (settings.discovery_dial_timeout, settings.discovery_user) == (3.0, "u")
+        assert settings.wal_dir == ""
+        ignored = [n.fields["key"] for n in result.notices if n.msg.startswith("ignoring unknown")]
         assert ignored == ["unknown-key", "client-transport-security-x"]
 
     @pytest.mark.parametrize(
@@ -135,11 +137,9 @@ class TestFile:
             ("pre-vote: On", True),
         ],
     )
-    def test_reads_numbers_and_texts_as_etcd_does(
-        self, tmp_path: Path, text: str, value: object
-    ) -> None:
+    def test_scalars_are_parsed_as_in_etcd(self, tmp_path: Path, text: str, value: object) -> None:
         name = text.partition(":")[0].replace("-", "_")
-        assert getattr(from_file(tmp_path, text).config, name) == value
+        assert getattr(load_from_file(tmp_path, text).config, name) == value
 
     @pytest.mark.parametrize(
         "text",
@@ -156,17 +156,17 @@ class TestFile:
             "\ufeffname: a\r\nmax-wals: 9\r\n",
         ],
     )
-    def test_reads_files_as_tools_write_them(self, tmp_path: Path, text: str) -> None:
+    def test_yaml_syntax_variants_are_accepted(self, tmp_path: Path, text: str) -> None:
         if "\t" in text and not yaml.__with_libyaml__:  # as where PyYAML has no wheel yet
             with pytest.raises(ConfigError, match="found character"):
-                from_file(tmp_path, text)
+                load_from_file(tmp_path, text)
             return
-        made = from_file(tmp_path, text).config
-        assert (made.name, made.max_wals) == ("a", 9)
+        settings = load_from_file(tmp_path, text).config
+        assert (settings.name, settings.max_wals) == ("a", 9)
 
-    def test_keeps_the_default_advertised_address(self, tmp_path: Path) -> None:
-        made = from_file(tmp_path, "listen-client-urls: http://127.0.0.1:9\n").config
-        assert str(made.advertise_client_urls[0]) == "http://localhost:2379"
+    def test_advertised_url_keeps_its_default(self, tmp_path: Path) -> None:
+        settings = load_from_file(tmp_path, "listen-client-urls: http://127.0.0.1:9\n").config
+        assert str(settings.advertise_client_urls[0]) == "http://localhost:2379"
 
     @pytest.mark.parametrize(
         ("text", "error"),
@@ -191,12 +191,12 @@ class TestFile:
             ("heartbeat-interval: 0", "--heartbeat-interval must be >0"),
         ],
     )
-    def test_refuses(self, tmp_path: Path, text: str, error: str) -> None:
+    def test_invalid_file_is_rejected(self, tmp_path: Path, text: str, error: str) -> None:
         with pytest.raises(ConfigError, match=error):
-            from_file(tmp_path, text)
+            load_from_file(tmp_path, text)
 
 
-class TestWhatSettingsComeTo:
+class TestResolvedValues:
     @pytest.mark.parametrize(
         ("attribute", "value"),
         [
@@ -211,8 +211,8 @@ class TestWhatSettingsComeTo:
             ("v2_deprecation", "write-only"),
         ],
     )
-    def test_defaults_that_stand_for_something(self, attribute: str, value: Any) -> None:
-        assert getattr(settings(), attribute) == value
+    def test_placeholder_defaults_are_resolved(self, attribute: str, value: Any) -> None:
+        assert getattr(load_settings(), attribute) == value
 
     @pytest.mark.parametrize(
         ("flag", "attribute", "value"),
@@ -233,35 +233,39 @@ class TestWhatSettingsComeTo:
             ("--log-level=dpanic", "log_level", "dpanic"),
         ],
     )
-    def test_replaced_values(self, flag: str, attribute: str, value: Any) -> None:
-        assert getattr(settings(flag), attribute) == value
+    def test_values_are_normalized(self, flag: str, attribute: str, value: Any) -> None:
+        assert getattr(load_settings(flag), attribute) == value
 
-    def test_name_alone_makes_the_cluster(self) -> None:
-        made = settings("--name=m1", "--initial-advertise-peer-urls=http://10.0.0.1:1,http://b:2")
-        assert made.initial_cluster == "m1=http://10.0.0.1:1,m1=http://b:2"
-        assert made.data_dir == "m1.etcd"
-        assert made.initial_members == {"m1": made.initial_advertise_peer_urls}
+    def test_initial_cluster_is_derived_from_name(self) -> None:
+        settings = load_settings(
+            "--name=m1", "--initial-advertise-peer-urls=http://10.0.0.1:1,http://b:2"
+        )
+        assert settings.initial_cluster == "m1=http://10.0.0.1:1,m1=http://b:2"
+        assert settings.data_dir == "m1.etcd"
+        assert settings.initial_members == {"m1": settings.initial_advertise_peer_urls}
 
-    def test_given_cluster_is_kept(self) -> None:
+    def test_explicit_initial_cluster_is_preserved(self) -> None:
         text = "m1=http://10.0.0.1:1,m2=http://10.0.0.2:1"
-        assert settings("--name=m1", f"--initial-cluster={text}").initial_cluster == text
+        assert load_settings("--name=m1", f"--initial-cluster={text}").initial_cluster == text
 
-    def test_deprecated_ones_warn(self) -> None:
-        found = resolved(["--max-snapshots=3"])
-        assert any("--max-snapshots is deprecated" in msg for msg in messages(found))
+    def test_deprecated_flags_warn(self) -> None:
+        result = load_resolved(["--max-snapshots=3"])
+        assert any("--max-snapshots is deprecated" in msg for msg in list_notices(result))
 
-    def test_every_address_is_told_by_the_default_route(self) -> None:
-        made = settings(
+    def test_wildcard_listener_advertises_default_route_address(self) -> None:
+        settings = load_settings(
             "--listen-peer-urls=http://0.0.0.0:7", "--name=m", "--listen-metrics-urls=http://[::]:8"
         )
-        host = default_host() or "localhost"
-        port = 7 if default_host() else 2380
-        assert str(made.initial_advertise_peer_urls[0]) == f"http://{host}:{port}"
-        assert made.initial_cluster == f"m=http://{host}:{port}"
+        host = detect_default_host() or "localhost"
+        port = 7 if detect_default_host() else 2380
+        assert str(settings.initial_advertise_peer_urls[0]) == f"http://{host}:{port}"
+        assert settings.initial_cluster == f"m=http://{host}:{port}"
 
 
-HTTPS = "--listen-client-urls=https://127.0.0.1:1 --advertise-client-urls=https://127.0.0.1:1"
-PEERS_HTTPS = "--listen-peer-urls=https://127.0.0.1:1"
+CLIENT_HTTPS_FLAGS = (
+    "--listen-client-urls=https://127.0.0.1:1 --advertise-client-urls=https://127.0.0.1:1"
+)
+PEER_HTTPS_FLAGS = "--listen-peer-urls=https://127.0.0.1:1"
 
 
 @pytest.mark.parametrize(
@@ -302,13 +306,16 @@ PEERS_HTTPS = "--listen-peer-urls=https://127.0.0.1:1"
         ("--tls-min-version=TLS1.3 --cipher-suites=A", "cipher suites cannot be configured"),
         ("--cipher-suites=A", 'unexpected TLS cipher suite "A"'),
         ("--cipher-suites=TLS_RSA_WITH_RC4_128_SHA", "is insecure and not supported"),
-        (f"--cert-file=a {HTTPS}", r"KeyFile and CertFile must both be present\[key: , cert: a\]"),
-        (f"--cert-file=a {HTTPS}", "set both --cert-file and --key-file"),
+        (
+            f"--cert-file=a {CLIENT_HTTPS_FLAGS}",
+            r"KeyFile and CertFile must both be present\[key: , cert: a\]",
+        ),
+        (f"--cert-file=a {CLIENT_HTTPS_FLAGS}", "set both --cert-file and --key-file"),
         ("--discovery-cert=a", "set both --discovery-cert and --discovery-key"),
         ("--peer-key-file=a", "set both --peer-cert-file and --peer-key-file"),
-        (f"--client-key-file=a {HTTPS}", "--client-cert-file and --client-key-file"),
+        (f"--client-key-file=a {CLIENT_HTTPS_FLAGS}", "--client-cert-file and --client-key-file"),
         (
-            f"--peer-client-cert-file=a {PEERS_HTTPS}",
+            f"--peer-client-cert-file=a {PEER_HTTPS_FLAGS}",
             "--peer-client-cert-file and --peer-client-key-file",
         ),
         (
@@ -319,21 +326,27 @@ PEERS_HTTPS = "--listen-peer-urls=https://127.0.0.1:1"
         ("--listen-metrics-urls=https://127.0.0.1:1", "must be provided for metrics secure url"),
         ("--listen-peer-urls=https://127.0.0.1:1", "cannot listen on TLS for 127.0.0.1:1"),
         (
-            f"--peer-cert-allowed-cn=a --peer-cert-allowed-hostname=b {PEERS_HTTPS}",
+            f"--peer-cert-allowed-cn=a --peer-cert-allowed-hostname=b {PEER_HTTPS_FLAGS}",
             "AllowedCNs and AllowedHostnames are mutually exclusive",
         ),
         (
-            f"--client-crl-file=a {HTTPS}",
+            f"--client-crl-file=a {CLIENT_HTTPS_FLAGS}",
             "--client-crl-file has no effect without --client-cert-auth",
         ),
-        (f"--client-cert-allowed-hostname=a {HTTPS}", "no effect without --client-cert-auth"),
-        (f"--peer-cert-allowed-cn=a {PEERS_HTTPS}", "no effect without --peer-client-cert-auth"),
         (
-            f"--auto-tls --client-cert-auth {HTTPS}",
+            f"--client-cert-allowed-hostname=a {CLIENT_HTTPS_FLAGS}",
+            "no effect without --client-cert-auth",
+        ),
+        (
+            f"--peer-cert-allowed-cn=a {PEER_HTTPS_FLAGS}",
+            "no effect without --peer-client-cert-auth",
+        ),
+        (
+            f"--auto-tls --client-cert-auth {CLIENT_HTTPS_FLAGS}",
             "--client-cert-auth has no effect with --auto-tls",
         ),
         (
-            f"--peer-auto-tls --peer-trusted-ca-file=a {PEERS_HTTPS}",
+            f"--peer-auto-tls --peer-trusted-ca-file=a {PEER_HTTPS_FLAGS}",
             "no effect with --peer-auto-tls",
         ),
         (
@@ -361,9 +374,9 @@ PEERS_HTTPS = "--listen-peer-urls=https://127.0.0.1:1"
         ),
     ],
 )
-def test_settings_that_cannot_be(args: str, error: str) -> None:
+def test_invalid_settings_are_rejected(args: str, error: str) -> None:
     with pytest.raises(ConfigError, match=error):
-        load(args.split(), {})
+        load_config(args.split(), {})
 
 
 @pytest.mark.parametrize(
@@ -385,17 +398,17 @@ def test_settings_that_cannot_be(args: str, error: str) -> None:
         ("--auth-token=", "--auth-token is empty"),
     ],
 )
-def test_settings_that_earn_a_warning(args: str, warning: str) -> None:
-    assert any(warning in msg for msg in messages(resolved(args.split())))
+def test_questionable_settings_warn(args: str, warning: str) -> None:
+    assert any(warning in msg for msg in list_notices(load_resolved(args.split())))
 
 
-def test_a_plain_configuration_earns_none() -> None:
+def test_recommended_configuration_has_no_warnings() -> None:
     args = "--name=a --data-dir=/d --listen-client-http-urls=http://127.0.0.1:2381"
-    assert resolved(args.split()).notices == []
+    assert load_resolved(args.split()).notices == []
 
 
 @pytest.mark.parametrize(
-    ("args", "mode_value"),
+    ("args", "expected"),
     [
         ("--auto-compaction-retention=2", 7200.0),
         ("--auto-compaction-retention=90s", 90.0),
@@ -403,19 +416,19 @@ def test_a_plain_configuration_earns_none() -> None:
         ("", 0.0),
     ],
 )
-def test_retention(args: str, mode_value: float) -> None:
-    assert config.compaction_retention(settings(*args.split())) == mode_value
+def test_compaction_retention_is_parsed_by_mode(args: str, expected: float) -> None:
+    assert config.parse_compaction_retention(load_settings(*args.split())) == expected
 
 
-class TestGates:
+class TestFeatureGates:
     @pytest.mark.parametrize("text", ["AllAlpha", "Nope=true", "AllAlpha=yes"])
-    def test_refuses(self, text: str) -> None:
+    def test_invalid_gate_is_rejected(self, text: str) -> None:
         with pytest.raises(ValueError, match=r"gate|value"):
-            config.parse_gates(text)
+            config.parse_feature_gates(text)
 
-    def test_unknown_gate_is_a_bug(self) -> None:
+    def test_unknown_gate_lookup_raises_key_error(self) -> None:
         with pytest.raises(KeyError):
-            FeatureGates({}).enabled("Nope")
+            FeatureGates({}).is_enabled("Nope")
 
 
 @pytest.mark.parametrize(
@@ -438,7 +451,7 @@ class TestGates:
         ("unix://", "must contain the socket.s path"),
     ],
 )
-def test_bad_urls(text: str, error: str) -> None:
+def test_invalid_urls_are_rejected(text: str, error: str) -> None:
     with pytest.raises(ValueError, match=error):
         parse_url(text)
 
@@ -452,14 +465,18 @@ def test_bad_urls(text: str, error: str) -> None:
         ("http://127.0.0.1:1,http://[fd00::1]:1", "SetMemberLocalAddr=true", "fd00::1"),
     ],
 )
-def test_where_peer_connections_leave_from(advertised: str, gate: str, address: str | None) -> None:
-    made = settings(f"--initial-advertise-peer-urls={advertised}", f"--feature-gates={gate}")
-    assert made.local_address == address
+def test_peer_source_address_follows_advertised_url(
+    advertised: str, gate: str, address: str | None
+) -> None:
+    settings = load_settings(
+        f"--initial-advertise-peer-urls={advertised}", f"--feature-gates={gate}"
+    )
+    assert settings.local_address == address
 
 
-def test_a_program_that_discovers_names_no_members() -> None:
-    made = make_config(discovery_srv="a.example")
-    assert made.initial_cluster == ""
+def test_discovery_leaves_initial_cluster_empty() -> None:
+    settings = make_config(discovery_srv="a.example")
+    assert settings.initial_cluster == ""
     assert make_config(discovery_endpoints=("a:1",), discovery_token="t").initial_cluster == ""
     with pytest.raises(ConfigError, match="multiple discovery or bootstrap flags"):
         make_config(discovery_srv="a.example", initial_cluster="a=http://b:1")
@@ -475,5 +492,5 @@ def test_a_program_that_discovers_names_no_members() -> None:
         (" unix://m:1 ", ""),
     ],
 )
-def test_hosts_of_urls(text: str, host: str) -> None:
+def test_url_host_is_parsed(text: str, host: str) -> None:
     assert parse_url(text).host == host

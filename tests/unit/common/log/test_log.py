@@ -16,13 +16,13 @@ import pytest
 
 from kvorum.common import log
 from kvorum.common.logsink import StreamSink
-from tests.harness.binaries import Binaries
-from tests.harness.hot import ROOT, hot_modules
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.hot import ROOT, list_compiled_modules
 
-TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(Z|[+-]\d{4})")
+TIMESTAMP_PATTERN = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(Z|[+-]\d{4})")
 
 
-class Memory:
+class MemorySink:
     """A sink that keeps its lines."""
 
     def __init__(self) -> None:
@@ -42,80 +42,84 @@ class Memory:
 
 
 @pytest.fixture
-def memory() -> Memory:
-    return Memory()
+def sink() -> MemorySink:
+    return MemorySink()
 
 
 @pytest.fixture
-def kept(memory: Memory) -> log.Log:
-    shared = log.Log()
-    shared.sinks = [memory]
+def captured_log(sink: MemorySink) -> log.LogCore:
+    shared = log.LogCore()
+    shared.sinks = [sink]
     return shared
 
 
 @pytest.fixture
-def lg(kept: log.Log) -> log.Logger:
-    return log.Logger(kept)
+def logger(captured_log: log.LogCore) -> log.Logger:
+    return log.Logger(captured_log)
 
 
 @pytest.fixture
-def default_log() -> Iterator[log.Log]:
+def default_log() -> Iterator[log.LogCore]:
     """The process's log, put back afterwards."""
-    shared = log.shared()
+    shared = log.get_log_core()
     before = (shared.level, shared.format)
     yield shared
     shared.level, shared.format = before
-    shared.replace([StreamSink(2)])
+    shared.replace_sinks([StreamSink(2)])
 
 
-def test_compiled_code_has_no_frame_and_says_itself_where_it_is(
-    kept: log.Log, memory: Memory
+def test_caller_falls_back_to_module_path_in_compiled_code(
+    captured_log: log.LogCore, sink: MemorySink
 ) -> None:
-    log.Logger(kept, place="apply/entries.py").bind(a=1).warn("alarm raised")
-    log.Logger(kept, place="log/test_log.py").warn("here")
-    callers = [record["caller"] for record in memory.records()]
+    log.Logger(captured_log, module_path="apply/entries.py").bind(a=1).warn("alarm raised")
+    log.Logger(captured_log, module_path="log/test_log.py").warn("here")
+    callers = [record["caller"] for record in sink.records()]
     assert callers[0] == "apply/entries.py:0"
     assert re.fullmatch(r"log/test_log\.py:[1-9]\d*", callers[1])
 
 
-def test_every_module_that_is_compiled_does_so() -> None:
-    modules = [ROOT / path for path in hot_modules()]
-    takers = [path for path in modules if "get_logger" in path.read_text()]
-    assert takers
-    assert [path for path in takers if "get_logger(__name__)" not in path.read_text()] == []
+def test_compiled_modules_pass_their_name_to_get_logger() -> None:
+    modules = [ROOT / path for path in list_compiled_modules()]
+    logging_modules = [path for path in modules if "get_logger" in path.read_text()]
+    assert logging_modules
+    assert [
+        path for path in logging_modules if "get_logger(__name__)" not in path.read_text()
+    ] == []
 
 
-def test_a_line(lg: log.Logger, memory: Memory) -> None:
-    lg.info("hello", member_id="8e9e", took=timedelta(milliseconds=1.5), step__count=2)
-    (line,) = memory.lines
+def test_json_line_has_expected_fields(logger: log.Logger, sink: MemorySink) -> None:
+    logger.info("hello", member_id="8e9e", took=timedelta(milliseconds=1.5), step__count=2)
+    (line,) = sink.lines
     assert line.endswith(b"}\n")
     record = json.loads(line)
     assert list(record) == ["level", "ts", "caller", "msg", "member-id", "took", "step_count"]
     assert record["level"] == "info"
-    assert TIMESTAMP.fullmatch(record["ts"])
+    assert TIMESTAMP_PATTERN.fullmatch(record["ts"])
     assert re.fullmatch(r"log/test_log\.py:\d+", record["caller"])
     assert (record["msg"], record["took"], record["step_count"]) == ("hello", "1.5ms", 2)
 
 
-def test_is_shaped_as_etcd_s(lg: log.Logger, memory: Memory, reference: Binaries) -> None:
-    etcd = reference.etcd
-    done = subprocess.run(
+def test_line_format_matches_etcd(
+    logger: log.Logger, sink: MemorySink, etcd35: EtcdBinaries
+) -> None:
+    etcd = etcd35.etcd
+    result = subprocess.run(
         [etcd, "--heartbeat-interval=500"], capture_output=True, text=True, check=False, timeout=20
     )
-    theirs = [json.loads(line) for line in done.stderr.splitlines()]
-    assert theirs[-1]["error"].startswith("--election-timeout[1000ms]")
-    lg.info("Running: ", args=["x"])
-    lg.warn("failed to verify flags", error=ValueError("--election-timeout[1000ms] ..."))
-    for ours, their in zip(memory.records(), theirs, strict=True):
-        assert list(ours) == list(their)
-        assert {key: type(value) for key, value in ours.items()} == {
-            key: type(value) for key, value in their.items()
+    etcd_records = [json.loads(line) for line in result.stderr.splitlines()]
+    assert etcd_records[-1]["error"].startswith("--election-timeout[1000ms]")
+    logger.info("Running: ", args=["x"])
+    logger.warn("failed to verify flags", error=ValueError("--election-timeout[1000ms] ..."))
+    for record, etcd_record in zip(sink.records(), etcd_records, strict=True):
+        assert list(record) == list(etcd_record)
+        assert {key: type(value) for key, value in record.items()} == {
+            key: type(value) for key, value in etcd_record.items()
         }
-        assert (ours["level"], ours["msg"]) == (their["level"], their["msg"])
+        assert (record["level"], record["msg"]) == (etcd_record["level"], etcd_record["msg"])
 
 
 @pytest.mark.parametrize(
-    ("value", "shown"),
+    ("value", "expected"),
     [
         (b"key", "key"),
         (b"\xff\x00", "\\xff\x00"),
@@ -136,34 +140,34 @@ def test_is_shaped_as_etcd_s(lg: log.Logger, memory: Memory, reference: Binaries
         ("line\nbreak \ud800 ü", "line\nbreak \ud800 ü"),
     ],
 )
-def test_values(lg: log.Logger, memory: Memory, value: object, shown: object) -> None:
-    lg.info("m", value=value)
-    assert memory.records()[0]["value"] == shown
+def test_field_values_are_converted_to_json(
+    logger: log.Logger, sink: MemorySink, value: object, expected: object
+) -> None:
+    logger.info("m", value=value)
+    assert sink.records()[0]["value"] == expected
 
 
-class Spiteful:
+class UnprintableValue:
     def __str__(self) -> str:
         raise RuntimeError("no text for you")
 
 
-def test_a_value_that_cannot_be_shown_does_not_cost_the_line(
-    lg: log.Logger, memory: Memory
-) -> None:
-    lg.info("m", value=Spiteful(), other=1)
-    record = memory.records()[0]
+def test_unprintable_value_does_not_drop_line(logger: log.Logger, sink: MemorySink) -> None:
+    logger.info("m", value=UnprintableValue(), other=1)
+    record = sink.records()[0]
     assert record["value"] == "<unprintable Spiteful: RuntimeError('no text for you')>"
     assert record["other"] == 1
 
 
-def test_fields_cannot_hide_the_line_s_own(lg: log.Logger, memory: Memory) -> None:
-    lg.info("real", msg="other", level="none")
-    record = memory.records()[0]
+def test_fields_cannot_override_builtin_keys(logger: log.Logger, sink: MemorySink) -> None:
+    logger.info("real", msg="other", level="none")
+    record = sink.records()[0]
     assert (record["msg"], record["level"]) == ("real", "info")
     assert (record["msg_"], record["level_"]) == ("other", "none")
 
 
 @pytest.mark.parametrize(
-    ("level", "written"),
+    ("level", "expected"),
     [
         ("debug", ["debug", "info", "warn", "error"]),
         ("info", ["info", "warn", "error"]),
@@ -173,91 +177,97 @@ def test_fields_cannot_hide_the_line_s_own(lg: log.Logger, memory: Memory) -> No
         ("fatal", []),
     ],
 )
-def test_levels(
-    lg: log.Logger, kept: log.Log, memory: Memory, level: str, written: list[str]
+def test_lines_below_log_level_are_filtered(
+    logger: log.Logger, captured_log: log.LogCore, sink: MemorySink, level: str, expected: list[str]
 ) -> None:
-    kept.level = log.LEVELS[level]
-    for write in (lg.debug, lg.info, lg.warn, lg.error):
+    captured_log.level = log.LEVELS[level]
+    for write in (logger.debug, logger.info, logger.warn, logger.error):
         write("m")
-    assert memory.levels == written
-    assert lg.enabled(log.DEBUG) == (level == "debug")
+    assert sink.levels == expected
+    assert logger.is_enabled(log.DEBUG) == (level == "debug")
 
 
-def test_level_changes_at_run_time(default_log: log.Log) -> None:
-    memory = Memory()
-    default_log.replace([memory])
-    lg = log.get_logger()
-    lg.debug("before")
-    log.set_level("debug")
-    lg.debug("after")
-    assert [record["msg"] for record in memory.records()] == ["after"]
+def test_level_changes_at_run_time(default_log: log.LogCore) -> None:
+    sink = MemorySink()
+    default_log.replace_sinks([sink])
+    logger = log.get_logger()
+    logger.debug("before")
+    log.set_log_level("debug")
+    logger.debug("after")
+    assert [record["msg"] for record in sink.records()] == ["after"]
     with pytest.raises(ValueError, match='unknown log level "loud"'):
-        log.set_level("loud")
+        log.set_log_level("loud")
 
 
-def test_console_form(lg: log.Logger, kept: log.Log, memory: Memory) -> None:
-    kept.format = "console"
-    lg.warn("look", a=1)
-    lg.info("bare")
-    first, second = (line.decode().rstrip("\n").split("\t") for line in memory.lines)
+def test_console_format_is_tab_separated(
+    logger: log.Logger, captured_log: log.LogCore, sink: MemorySink
+) -> None:
+    captured_log.format = "console"
+    logger.warn("look", a=1)
+    logger.info("bare")
+    first, second = (line.decode().rstrip("\n").split("\t") for line in sink.lines)
     assert first[1] == "warn"
     assert first[3:] == ["look", '{"a":1}']
     assert second[1] == "info"
     assert second[3:] == ["bare"]
 
 
-def test_zone_of_the_timestamp(
-    lg: log.Logger, memory: Memory, monkeypatch: pytest.MonkeyPatch
+def test_timestamp_includes_utc_offset(
+    logger: log.Logger, sink: MemorySink, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TZ", "XYZ-5:30")
     time.tzset()
     try:
-        lg.info("m")
+        logger.info("m")
     finally:
         monkeypatch.undo()
         time.tzset()
-    assert memory.records()[0]["ts"].endswith("+0530")
+    assert sink.records()[0]["ts"].endswith("+0530")
 
 
-def test_fatal_writes_and_exits_with_1(lg: log.Logger, memory: Memory) -> None:
+def test_fatal_writes_and_exits_with_1(logger: log.Logger, sink: MemorySink) -> None:
     with pytest.raises(SystemExit) as caught:
-        lg.fatal("no way", error="e")
+        logger.fatal("no way", error="e")
     assert caught.value.code == 1
-    assert memory.levels == ["fatal"]
+    assert sink.levels == ["fatal"]
 
 
-def test_a_failed_sink_costs_only_its_lines(kept: log.Log, memory: Memory) -> None:
-    reading, writing = os.pipe()
-    os.close(reading)  # SIGPIPE is ignored in Python: the write fails with EPIPE
-    kept.sinks = [StreamSink(writing), memory]
-    lg = log.Logger(kept)
-    lg.info("one")
-    lg.error("two")
-    os.close(writing)
-    assert len(memory.lines) == 2
-    assert kept.dropped == 2
+def test_failing_sink_does_not_affect_other_sinks(
+    captured_log: log.LogCore, sink: MemorySink
+) -> None:
+    read_fd, write_fd = os.pipe()
+    os.close(read_fd)  # SIGPIPE is ignored in Python: the write fails with EPIPE
+    captured_log.sinks = [StreamSink(write_fd), sink]
+    logger = log.Logger(captured_log)
+    logger.info("one")
+    logger.error("two")
+    os.close(write_fd)
+    assert len(sink.lines) == 2
+    assert captured_log.dropped == 2
 
 
-def test_a_sink_with_a_full_disk_costs_only_its_lines(kept: log.Log) -> None:
+def test_sink_drops_lines_when_disk_is_full(captured_log: log.LogCore) -> None:
     fd = os.open("/dev/full", os.O_WRONLY)
-    kept.sinks = [StreamSink(fd)]
-    log.Logger(kept).info("one")
+    captured_log.sinks = [StreamSink(fd)]
+    log.Logger(captured_log).info("one")
     os.close(fd)
-    assert kept.dropped == 1
+    assert captured_log.dropped == 1
 
 
 class TestConfigure:
-    def test_to_the_streams(self, default_log: log.Log, capfd: pytest.CaptureFixture[str]) -> None:
-        log.configure(outputs=["stdout"])
+    def test_outputs_select_stdout_or_stderr(
+        self, default_log: log.LogCore, capfd: pytest.CaptureFixture[str]
+    ) -> None:
+        log.configure_logging(outputs=["stdout"])
         log.get_logger().info("out")
-        log.configure(outputs=["default"], format="console")
+        log.configure_logging(outputs=["default"], format="console")
         log.get_logger().info("err")
         captured = capfd.readouterr()
         assert json.loads(captured.out)["msg"] == "out"
         assert captured.err.endswith("\terr\n")
 
-    def test_repeated_outputs_are_one(self, default_log: log.Log) -> None:
-        log.configure(outputs=["stderr", "stderr"])
+    def test_duplicate_outputs_share_one_sink(self, default_log: log.LogCore) -> None:
+        log.configure_logging(outputs=["stderr", "stderr"])
         assert len(default_log.sinks) == 1
 
     @pytest.mark.parametrize(
@@ -271,14 +281,16 @@ class TestConfigure:
             ({"outputs": ["/x"], "rotation": "[]"}, "must be a JSON object"),
         ],
     )
-    def test_refuses(self, default_log: log.Log, settings: dict[str, Any], error: str) -> None:
+    def test_invalid_settings_are_rejected(
+        self, default_log: log.LogCore, settings: dict[str, Any], error: str
+    ) -> None:
         before = list(default_log.sinks)
         with pytest.raises(ValueError, match=error):
-            log.configure(**settings)
+            log.configure_logging(**settings)
         assert default_log.sinks == before
 
 
-@pytest.mark.parametrize("form", log.FORMATS)
+@pytest.mark.parametrize("log_format", log.FORMATS)
 @pytest.mark.parametrize(
     "value",
     [
@@ -289,11 +301,11 @@ class TestConfigure:
         {"n" * 99999: 1},
     ],
 )
-def test_what_clients_choose_makes_no_line_long(
-    kept: log.Log, lg: log.Logger, memory: Memory, form: str, value: object
+def test_long_client_supplied_values_are_truncated(
+    captured_log: log.LogCore, logger: log.Logger, sink: MemorySink, log_format: str, value: object
 ) -> None:
-    kept.format = form
-    lg.warn("invalid authentication was requested", user=value)
-    lg.warn(f"unknown: {value}")
-    assert max(map(len, memory.lines)) < 2 * log.MAX_TEXT
-    assert b" more)" in memory.lines[0]
+    captured_log.format = log_format
+    logger.warn("invalid authentication was requested", user=value)
+    logger.warn(f"unknown: {value}")
+    assert max(map(len, sink.lines)) < 2 * log.MAX_TEXT_LENGTH
+    assert b" more)" in sink.lines[0]

@@ -12,110 +12,110 @@ import pytest
 
 from kvorum.common.logsink import (
     JournalSink,
+    LogRotationConfig,
     RotatingFileSink,
-    Rotation,
     StreamSink,
-    journal_message,
+    encode_journal_entry,
 )
 
 LINE = b"x" * 99 + b"\n"
 
 
-def rotating(path: Path, **settings: int | bool) -> RotatingFileSink:
-    sink = RotatingFileSink(str(path), Rotation(**settings))  # type: ignore[arg-type]
+def make_rotating_sink(path: Path, **settings: int | bool) -> RotatingFileSink:
+    sink = RotatingFileSink(str(path), LogRotationConfig(**settings))  # type: ignore[arg-type]
     sink.limit = 1000
     return sink
 
 
-def fill(sink: RotatingFileSink, lines: int) -> None:
-    for _ in range(lines):
+def write_lines(sink: RotatingFileSink, count: int) -> None:
+    for _ in range(count):
         sink.write(LINE, "info")
 
 
-def test_rotates_before_the_limit_is_passed(tmp_path: Path) -> None:
-    sink = rotating(tmp_path / "k.log")
-    fill(sink, 10)
-    assert sink.backups() == []
-    fill(sink, 1)
-    (backup,) = sink.backups()
+def test_file_rotates_before_exceeding_size_limit(tmp_path: Path) -> None:
+    sink = make_rotating_sink(tmp_path / "k.log")
+    write_lines(sink, 10)
+    assert sink.list_backups() == []
+    write_lines(sink, 1)
+    (backup,) = sink.list_backups()
     assert (backup.stat().st_size, (tmp_path / "k.log").stat().st_size) == (1000, 100)
     assert backup.name.startswith("k-")
     assert backup.suffix == ".log"
     sink.close()
 
 
-def old_backups(folder: Path, *stamps: str) -> list[Path]:
-    paths = [folder / f"k-{stamp}.log" for stamp in stamps]
+def create_backups(directory: Path, *timestamps: str) -> list[Path]:
+    paths = [directory / f"k-{timestamp}.log" for timestamp in timestamps]
     for path in paths:
         path.write_bytes(b"old")
     return paths
 
 
-def test_keeps_so_many_and_leaves_other_files_alone(tmp_path: Path) -> None:
-    oldest, newer = old_backups(tmp_path, "2020-01-01T00-00-00.000", "2021-01-01T00-00-00.000")
-    stranger = tmp_path / "k-other.log"
-    stranger.write_text("mine")
-    sink = rotating(tmp_path / "k.log", maxbackups=2)
-    fill(sink, 11)
+def test_maxbackups_removes_oldest_backups_but_not_unrelated_files(tmp_path: Path) -> None:
+    oldest, newer = create_backups(tmp_path, "2020-01-01T00-00-00.000", "2021-01-01T00-00-00.000")
+    unrelated = tmp_path / "k-other.log"
+    unrelated.write_text("mine")
+    sink = make_rotating_sink(tmp_path / "k.log", maxbackups=2)
+    write_lines(sink, 11)
     sink.close()
     assert not oldest.exists()
     assert newer.exists()
-    assert stranger.exists()
-    assert len(sink.backups()) == 2
+    assert unrelated.exists()
+    assert len(sink.list_backups()) == 2
 
 
-def test_removes_what_is_too_old(tmp_path: Path) -> None:
-    old, fresh = old_backups(tmp_path, "2020-01-01T00-00-00.000", "2021-01-01T00-00-00.000")
+def test_backups_older_than_maxage_are_removed(tmp_path: Path) -> None:
+    old, fresh = create_backups(tmp_path, "2020-01-01T00-00-00.000", "2021-01-01T00-00-00.000")
     os.utime(old, (0, 0))
-    sink = rotating(tmp_path / "k.log", maxage=1)
-    fill(sink, 11)
+    sink = make_rotating_sink(tmp_path / "k.log", maxage=1)
+    write_lines(sink, 11)
     sink.close()
     assert not old.exists()
     assert fresh.exists()
 
 
-def test_compresses(tmp_path: Path) -> None:
-    sink = rotating(tmp_path / "k.log", compress=True)
-    fill(sink, 11)
+def test_backups_are_compressed(tmp_path: Path) -> None:
+    sink = make_rotating_sink(tmp_path / "k.log", compress=True)
+    write_lines(sink, 11)
     sink.close()
-    (backup,) = sink.backups()
+    (backup,) = sink.list_backups()
     assert backup.name.endswith(".log.gz")
     assert gzip.decompress(backup.read_bytes()) == LINE * 10
 
 
-def test_a_folder_that_vanished_costs_only_lines(tmp_path: Path) -> None:
-    folder = tmp_path / "logs"
-    sink = rotating(folder / "k.log")
-    fill(sink, 10)
-    (folder / "k.log").unlink()
-    folder.rmdir()
-    fill(sink, 2)
+def test_sink_drops_lines_while_directory_is_missing(tmp_path: Path) -> None:
+    directory = tmp_path / "logs"
+    sink = make_rotating_sink(directory / "k.log")
+    write_lines(sink, 10)
+    (directory / "k.log").unlink()
+    directory.rmdir()
+    write_lines(sink, 2)
     assert sink.dropped == 2
-    folder.mkdir()
-    fill(sink, 1)
-    assert (folder / "k.log").read_bytes() == LINE
+    directory.mkdir()
+    write_lines(sink, 1)
+    assert (directory / "k.log").read_bytes() == LINE
     sink.close()
 
 
 @pytest.mark.parametrize(
     ("text", "rotation"),
     [
-        ("{}", Rotation()),
-        ('{"MaxSize": 5, "localtime": true, "x": 1}', Rotation(maxsize=5, localtime=True)),
-        ('{"maxage": null}', Rotation()),
+        ("{}", LogRotationConfig()),
+        ('{"MaxSize": 5, "localtime": true, "x": 1}', LogRotationConfig(maxsize=5, localtime=True)),
+        ('{"maxage": null}', LogRotationConfig()),
     ],
 )
-def test_settings(text: str, rotation: Rotation) -> None:
-    assert Rotation.parse(text) == rotation
+def test_rotation_config_is_parsed(text: str, rotation: LogRotationConfig) -> None:
+    assert LogRotationConfig.parse(text) == rotation
 
 
 @pytest.mark.parametrize("text", ['{"maxsize": true}', '{"compress": 1}', '{"maxage": 1.5}'])
-def test_settings_are_strict(text: str) -> None:
+def test_rotation_config_rejects_wrong_types(text: str) -> None:
     with pytest.raises(ValueError, match="invalid log rotation config"):
-        Rotation.parse(text)
+        LogRotationConfig.parse(text)
 
 
-def test_journal(tmp_path: Path) -> None:
+def test_journal_sink_sends_priority_and_multiline_message(tmp_path: Path) -> None:
     path = str(tmp_path / "journal")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as journal:
         journal.bind(path)
@@ -124,48 +124,48 @@ def test_journal(tmp_path: Path) -> None:
         sink.write(b"two\nlines\n", "warn")
         received = journal.recv(4096)
         sink.close()
-    assert received == journal_message(b"two\nlines", "warn")
+    assert received == encode_journal_entry(b"two\nlines", "warn")
     assert b"PRIORITY=4\n" in received
     assert received.endswith(b"MESSAGE\n\x09\0\0\0\0\0\0\0two\nlines\n")
 
 
-def test_journal_that_is_not_there(tmp_path: Path) -> None:
-    reading, writing = os.pipe()
-    sink = JournalSink(str(tmp_path / "none"), fallback_fd=writing)
+def test_journal_sink_uses_fallback_without_journal(tmp_path: Path) -> None:
+    read_fd, write_fd = os.pipe()
+    sink = JournalSink(str(tmp_path / "none"), fallback_fd=write_fd)
     sink.write(b"line\n", "info")
-    assert os.read(reading, 100) == b"line\n"
+    assert os.read(read_fd, 100) == b"line\n"
     sink.close()
-    os.close(reading)
-    os.close(writing)
+    os.close(read_fd)
+    os.close(write_fd)
 
 
-def test_a_slow_reader_is_waited_for() -> None:
-    reading, writing = os.pipe()
-    os.set_blocking(writing, False)
-    long = b"z" * 300_000  # more than a pipe holds
+def test_stream_sink_waits_for_slow_reader() -> None:
+    read_fd, write_fd = os.pipe()
+    os.set_blocking(write_fd, False)
+    long_line = b"z" * 300_000  # more than a pipe holds
     received = bytearray()
 
-    def drain() -> None:
-        while len(received) < len(long):
-            received.extend(os.read(reading, 65536))
+    def drain_pipe() -> None:
+        while len(received) < len(long_line):
+            received.extend(os.read(read_fd, 65536))
 
-    reader = threading.Thread(target=drain)
+    reader = threading.Thread(target=drain_pipe)
     reader.start()
-    sink = StreamSink(writing)
-    sink.write(long, "info")
+    sink = StreamSink(write_fd)
+    sink.write(long_line, "info")
     reader.join(10)
-    assert bytes(received) == long
+    assert bytes(received) == long_line
     assert sink.dropped == 0
-    os.close(reading)
-    os.close(writing)
+    os.close(read_fd)
+    os.close(write_fd)
 
 
-def test_a_reader_that_stopped_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvorum.common.logsink.STALL_LIMIT", 0.01)
-    reading, writing = os.pipe()
-    os.set_blocking(writing, False)
-    sink = StreamSink(writing)
+def test_stream_sink_drops_line_when_reader_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvorum.common.logsink.STALL_TIMEOUT_SECONDS", 0.01)
+    read_fd, write_fd = os.pipe()
+    os.set_blocking(write_fd, False)
+    sink = StreamSink(write_fd)
     sink.write(b"z" * 300_000, "info")
     assert sink.dropped == 1
-    os.close(reading)
-    os.close(writing)
+    os.close(read_fd)
+    os.close(write_fd)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
-INTERRUPTED_IMPORT = """
+INTERRUPTED_IMPORT_SCRIPT = """
 import sys
 
 class Interrupter:
@@ -22,5 +22,5 @@ except KeyboardInterrupt:
 
 
 def test_ctrl_c_during_the_import_does_not_crash_python() -> None:
-    command = [sys.executable, "-c", INTERRUPTED_IMPORT]
+    command = [sys.executable, "-c", INTERRUPTED_IMPORT_SCRIPT]
     assert subprocess.check_output(command, text=True) == "interrupted\n"

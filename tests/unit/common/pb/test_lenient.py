@@ -11,12 +11,12 @@ from google.protobuf.message import DecodeError
 
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import lenient
-from kvorum.common.pb.wire import delimited, tag, varint
-from kvorum.member.server.kv.operations import PUT, take_apart
+from kvorum.common.pb.wire import encode_delimited, encode_tag, encode_varint
+from kvorum.member.server.kv.operations import PUT, flatten_txn
 
-KEY = pb.PutRequest(key=b"k").SerializeToString()
-ENTRY = pb.InternalRaftRequest
-VALUES: dict[int, list[Any]] = {
+ENCODED_PUT = pb.PutRequest(key=b"k").SerializeToString()
+ENTRY_TYPE = pb.InternalRaftRequest
+BOUNDARY_VALUES: dict[int, list[Any]] = {
     1: [0, 1, -1, 2**31 - 1, -(2**31)],
     2: [0, 1, -1, 2**63 - 1, -(2**63)],
     3: [0, 1, 2**32 - 1],
@@ -27,20 +27,20 @@ VALUES: dict[int, list[Any]] = {
 """By the kind of a field in Python."""
 
 
-def any_message(chance: random.Random, kind: Any, depth: int = 0) -> Any:
-    message = kind()
-    for field in kind.DESCRIPTOR.fields:
-        if chance.random() < 0.5 or depth > 5:
+def make_random_message(rng: random.Random, message_type: Any, depth: int = 0) -> Any:
+    message = message_type()
+    for field in message_type.DESCRIPTOR.fields:
+        if rng.random() < 0.5 or depth > 5:
             continue
         if field.message_type is not None:
-            inner = message_factory.GetMessageClass(field.message_type)
-            value: Any = [any_message(chance, inner, depth + 1)]
+            field_type = message_factory.GetMessageClass(field.message_type)
+            value: Any = [make_random_message(rng, field_type, depth + 1)]
         elif field.type == field.TYPE_STRING:
-            value = [chance.choice(["", "a", "é\0"])]
+            value = [rng.choice(["", "a", "é\0"])]
         elif field.type == field.TYPE_BYTES:
-            value = [chance.randbytes(chance.randrange(200))]
+            value = [rng.randbytes(rng.randrange(200))]
         else:
-            value = [chance.choice(VALUES[field.cpp_type])]
+            value = [rng.choice(BOUNDARY_VALUES[field.cpp_type])]
         if field.is_repeated:
             getattr(message, field.name).extend(value * 2)
         elif field.message_type is not None:
@@ -51,26 +51,26 @@ def any_message(chance: random.Random, kind: Any, depth: int = 0) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_it_reads_what_upb_reads(seed: int) -> None:
+def test_valid_messages_decode_like_upb(seed: int) -> None:
     """All fields that an entry can have; any other kind of field would be a KeyError here."""
-    message = any_message(random.Random(seed), ENTRY)
+    message = make_random_message(random.Random(seed), ENTRY_TYPE)
     data = message.SerializeToString()
-    assert lenient.decode(ENTRY, data) == message == ENTRY.FromString(data)
+    assert lenient.decode_leniently(ENTRY_TYPE, data) == message == ENTRY_TYPE.FromString(data)
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_what_upb_takes_is_read_alike(seed: int) -> None:
+def test_corrupt_messages_accepted_by_upb_decode_identically(seed: int) -> None:
     """Damaged messages, which may have any fields."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     for _ in range(50):
-        data = bytearray(any_message(chance, pb.TxnRequest).SerializeToString() or b"\n")
-        data[chance.randrange(len(data))] = chance.randrange(256)
+        data = bytearray(make_random_message(rng, pb.TxnRequest).SerializeToString() or b"\n")
+        data[rng.randrange(len(data))] = rng.randrange(256)
         try:
             expected = pb.TxnRequest.FromString(bytes(data))
         except DecodeError:
             continue
         expected.DiscardUnknownFields()
-        assert lenient.decode(pb.TxnRequest, bytes(data)) == expected
+        assert lenient.decode_leniently(pb.TxnRequest, bytes(data)) == expected
 
 
 @pytest.mark.parametrize(
@@ -78,42 +78,50 @@ def test_what_upb_takes_is_read_alike(seed: int) -> None:
     [
         b"\x7b" * 200 + b"\x7c" * 200,
         b"\xf8" + b"\x80" * 8 + b"\0\1",
-        b"\x7b" + tag(9, 0) + b"\1" + tag(9, 1) + b"12345678" + tag(9, 5) + b"1234\x7a\1x\x7c",
+        b"\x7b"
+        + encode_tag(9, 0)
+        + b"\1"
+        + encode_tag(9, 1)
+        + b"12345678"
+        + encode_tag(9, 5)
+        + b"1234\x7a\1x\x7c",
         b"\x95\x80\x80\x80\x80\0abcd",
     ],
 )
-def test_unknown_fields_are_passed_over(extra: bytes) -> None:
-    assert lenient.decode(pb.PutRequest, extra + KEY + extra) == pb.PutRequest(key=b"k")
-    entry = delimited(4, KEY + extra) + delimited(100, b"\x08\x05")
-    assert lenient.decode(ENTRY, entry).put.key == b"k"
+def test_unknown_fields_are_skipped(extra: bytes) -> None:
+    assert lenient.decode_leniently(pb.PutRequest, extra + ENCODED_PUT + extra) == pb.PutRequest(
+        key=b"k"
+    )
+    entry = encode_delimited(4, ENCODED_PUT + extra) + encode_delimited(100, b"\x08\x05")
+    assert lenient.decode_leniently(ENTRY_TYPE, entry).put.key == b"k"
 
 
-def test_a_text_that_is_none_is_as_in_the_json_of_go() -> None:
-    found = lenient.decode(pb.RequestHeader, delimited(2, b"a\xff"))
-    assert found.username == "a\ufffd"
+def test_invalid_utf8_is_replaced_like_go_json() -> None:
+    header = lenient.decode_leniently(pb.RequestHeader, encode_delimited(2, b"a\xff"))
+    assert header.username == "a\ufffd"
 
 
 @pytest.mark.parametrize("depth", [60, 4_990])
-def test_transactions_in_each_other(depth: int) -> None:
-    data = delimited(2, delimited(2, KEY))
+def test_deeply_nested_transactions_are_decoded(depth: int) -> None:
+    data = encode_delimited(2, encode_delimited(2, ENCODED_PUT))
     for _ in range(depth):
-        data = delimited(2, delimited(4, data))
-    steps = take_apart(lenient.decode(pb.TxnRequest, data))
+        data = encode_delimited(2, encode_delimited(4, data))
+    steps = flatten_txn(lenient.decode_leniently(pb.TxnRequest, data))
     assert len(steps) == 3 * (depth + 1) + 1
     assert [request.key for kind, request, _ in steps if kind == PUT] == [b"k"]
 
 
-def test_the_depth_is_bounded() -> None:
+def test_nesting_depth_is_limited() -> None:
     data = b""
     parts = []
     size = 0
-    for number in (4, 2) * 5_001:
-        head = tag(number, 2) + varint(size)
-        parts.append(head)
-        size += len(head)
+    for field_number in (4, 2) * 5_001:
+        prefix = encode_tag(field_number, 2) + encode_varint(size)
+        parts.append(prefix)
+        size += len(prefix)
     data = b"".join(reversed(parts))
     with pytest.raises(DecodeError, match="levels of nesting"):
-        lenient.decode(pb.TxnRequest, data)
+        lenient.decode_leniently(pb.TxnRequest, data)
 
 
 @pytest.mark.parametrize(
@@ -132,6 +140,6 @@ def test_the_depth_is_bounded() -> None:
         b"\x7b\x7a",
     ],
 )
-def test_damage(data: bytes) -> None:
+def test_malformed_data_raises_decode_error(data: bytes) -> None:
     with pytest.raises(DecodeError):
-        lenient.decode(pb.PutRequest, data)
+        lenient.decode_leniently(pb.PutRequest, data)

@@ -6,12 +6,12 @@ import pytest
 
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import MemberID
-from kvorum.member.alarm import AlarmStore, alarm_name
+from kvorum.member.alarm import AlarmStore, get_alarm_name
 
-ONE, TWO = MemberID(1), MemberID(2**64 - 1)
+MEMBER_1, MEMBER_2 = MemberID(1), MemberID(2**64 - 1)
 
 
-class Buckets:
+class FakeBackend:
     """The bucket ``alarm`` as a dict, and how often it was written."""
 
     def __init__(self) -> None:
@@ -34,84 +34,93 @@ class Buckets:
 
 
 @pytest.fixture
-def buckets() -> Buckets:
-    return Buckets()
+def backend() -> FakeBackend:
+    return FakeBackend()
 
 
 @pytest.fixture
-def store(buckets: Buckets) -> AlarmStore:
-    return AlarmStore(buckets)
+def store(backend: FakeBackend) -> AlarmStore:
+    return AlarmStore(backend)
 
 
-def pairs(alarms: list[pb.AlarmMember]) -> list[tuple[int, int]]:
+def to_type_member_pairs(alarms: list[pb.AlarmMember]) -> list[tuple[int, int]]:
     return [(alarm.alarm, alarm.memberID) for alarm in alarms]
 
 
-def test_none_is_on_at_first(store: AlarmStore) -> None:
+def test_new_store_has_no_alarms(store: AlarmStore) -> None:
     assert store.get() == []
-    assert not store.is_on(pb.NOSPACE)
-    assert store.deactivate(ONE, pb.NOSPACE) is None
+    assert not store.is_active(pb.NOSPACE)
+    assert store.deactivate(MEMBER_1, pb.NOSPACE) is None
 
 
-def test_a_record_is_the_alarm_as_key(store: AlarmStore, buckets: Buckets) -> None:
-    store.activate(ONE, pb.NOSPACE)
-    assert list(buckets.alarms) == [b"\x08\x01\x10\x01"]
-    store.activate(TWO, pb.CORRUPT)
-    assert pb.AlarmMember.FromString(sorted(buckets.alarms)[1]) == pb.AlarmMember(
-        memberID=TWO, alarm=pb.CORRUPT
+def test_alarm_is_stored_as_record_key(store: AlarmStore, backend: FakeBackend) -> None:
+    store.activate(MEMBER_1, pb.NOSPACE)
+    assert list(backend.alarms) == [b"\x08\x01\x10\x01"]
+    store.activate(MEMBER_2, pb.CORRUPT)
+    assert pb.AlarmMember.FromString(sorted(backend.alarms)[1]) == pb.AlarmMember(
+        memberID=MEMBER_2, alarm=pb.CORRUPT
     )
 
 
-def test_an_alarm_that_is_on_is_not_written_again(store: AlarmStore, buckets: Buckets) -> None:
-    first = store.activate(ONE, pb.NOSPACE)
-    assert store.activate(ONE, pb.NOSPACE) == first
-    assert buckets.writes == 1
+def test_active_alarm_is_not_rewritten(store: AlarmStore, backend: FakeBackend) -> None:
+    first = store.activate(MEMBER_1, pb.NOSPACE)
+    assert store.activate(MEMBER_1, pb.NOSPACE) == first
+    assert backend.writes == 1
 
 
-def test_each_member_has_alarms_of_its_own(store: AlarmStore) -> None:
-    store.activate(TWO, pb.NOSPACE)
-    store.activate(ONE, pb.NOSPACE)
-    store.activate(ONE, pb.CORRUPT)
-    assert pairs(store.get()) == [(pb.NOSPACE, ONE), (pb.NOSPACE, TWO), (pb.CORRUPT, ONE)]
-    assert pairs(store.get(pb.NOSPACE)) == [(pb.NOSPACE, ONE), (pb.NOSPACE, TWO)]
-    gone = store.deactivate(ONE, pb.NOSPACE)
-    assert gone == pb.AlarmMember(memberID=ONE, alarm=pb.NOSPACE)
-    assert store.is_on(pb.NOSPACE)  # the other one's
-    store.deactivate(TWO, pb.NOSPACE)
-    assert not store.is_on(pb.NOSPACE)
-    assert store.is_on(pb.CORRUPT)
+def test_alarms_are_tracked_per_member(store: AlarmStore) -> None:
+    store.activate(MEMBER_2, pb.NOSPACE)
+    store.activate(MEMBER_1, pb.NOSPACE)
+    store.activate(MEMBER_1, pb.CORRUPT)
+    assert to_type_member_pairs(store.get()) == [
+        (pb.NOSPACE, MEMBER_1),
+        (pb.NOSPACE, MEMBER_2),
+        (pb.CORRUPT, MEMBER_1),
+    ]
+    assert to_type_member_pairs(store.get(pb.NOSPACE)) == [
+        (pb.NOSPACE, MEMBER_1),
+        (pb.NOSPACE, MEMBER_2),
+    ]
+    deactivated = store.deactivate(MEMBER_1, pb.NOSPACE)
+    assert deactivated == pb.AlarmMember(memberID=MEMBER_1, alarm=pb.NOSPACE)
+    assert store.is_active(pb.NOSPACE)  # the other one's
+    store.deactivate(MEMBER_2, pb.NOSPACE)
+    assert not store.is_active(pb.NOSPACE)
+    assert store.is_active(pb.CORRUPT)
 
 
-def test_taking_back_what_is_not_on_writes_nothing(store: AlarmStore, buckets: Buckets) -> None:
-    store.activate(ONE, pb.NOSPACE)
-    for member, kind in ((TWO, pb.NOSPACE), (ONE, pb.CORRUPT), (ONE, pb.NONE)):
-        assert store.deactivate(member, kind) is None
-    assert buckets.writes == 1
-    assert pairs(store.get()) == [(pb.NOSPACE, ONE)]
+def test_deactivating_inactive_alarm_writes_nothing(
+    store: AlarmStore, backend: FakeBackend
+) -> None:
+    store.activate(MEMBER_1, pb.NOSPACE)
+    for member, alarm_type in ((MEMBER_2, pb.NOSPACE), (MEMBER_1, pb.CORRUPT), (MEMBER_1, pb.NONE)):
+        assert store.deactivate(member, alarm_type) is None
+    assert backend.writes == 1
+    assert to_type_member_pairs(store.get()) == [(pb.NOSPACE, MEMBER_1)]
 
 
-def test_a_restored_store_is_the_same(store: AlarmStore, buckets: Buckets) -> None:
-    store.activate(ONE, pb.CORRUPT)
-    store.activate(TWO, pb.NOSPACE)
-    store.activate(ONE, pb.NOSPACE)
-    store.deactivate(ONE, pb.NOSPACE)
-    again = AlarmStore(buckets)
-    again.restore()
-    assert again.get() == store.get()
-    assert again.deactivate(TWO, pb.NOSPACE) is not None
-    assert list(buckets.alarms) == [b"\x08\x01\x10\x02"]
+def test_restore_loads_active_alarms(store: AlarmStore, backend: FakeBackend) -> None:
+    store.activate(MEMBER_1, pb.CORRUPT)
+    store.activate(MEMBER_2, pb.NOSPACE)
+    store.activate(MEMBER_1, pb.NOSPACE)
+    store.deactivate(MEMBER_1, pb.NOSPACE)
+    restored = AlarmStore(backend)
+    restored.restore()
+    assert restored.get() == store.get()
+    assert restored.deactivate(MEMBER_2, pb.NOSPACE) is not None
+    assert list(backend.alarms) == [b"\x08\x01\x10\x02"]
 
 
-def test_a_kind_of_a_later_version_is_kept(store: AlarmStore, buckets: Buckets) -> None:
-    store.activate(ONE, 9)
-    again = AlarmStore(buckets)
-    again.restore()
-    assert pairs(again.get(9)) == [(9, ONE)]
-    assert again.is_on(9)
+def test_unknown_alarm_type_is_preserved(store: AlarmStore, backend: FakeBackend) -> None:
+    store.activate(MEMBER_1, 9)
+    restored = AlarmStore(backend)
+    restored.restore()
+    assert to_type_member_pairs(restored.get(9)) == [(9, MEMBER_1)]
+    assert restored.is_active(9)
 
 
-def test_names() -> None:
-    assert [alarm_name(kind) for kind in (0, 1, 2, 3, -1)] == [
+def test_alarm_name_falls_back_to_number() -> None:
+    assert [get_alarm_name(alarm_type) for alarm_type in (0, 1, 2, 3, -1)] == [
         "NONE",
         "NOSPACE",
         "CORRUPT",

@@ -10,11 +10,11 @@ from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import Principal
 from kvorum.member.auth import ROOT, AuthStore
 
-READ, WRITE, BOTH = 0, 1, 2
-HASH = "JDJhJDA0JA=="  # $2a$04$
+READ, WRITE, READWRITE = 0, 1, 2
+PASSWORD_HASH = "JDJhJDA0JA=="  # $2a$04$
 
 
-class Buckets:
+class FakeBackend:
     """What the store uses of a backend."""
 
     def __init__(self) -> None:
@@ -34,15 +34,15 @@ class Buckets:
         return ((k, v) for (b, k), v in sorted(self.content.items()) if b == bucket)
 
 
-def new_store(buckets: Buckets | None = None) -> AuthStore:
-    store = AuthStore(buckets or Buckets(), lambda clear: b"hash of " + clear.encode())
+def make_auth_store(backend: FakeBackend | None = None) -> AuthStore:
+    store = AuthStore(backend or FakeBackend(), lambda password: b"hash of " + password.encode())
     store.restore()
     return store
 
 
 def add_user(store: AuthStore, name: str, *roles: str, **fields: Any) -> Principal:
     """A user with these roles, as it is recognized now."""
-    store.add_user(pb.AuthUserAddRequest(name=name, **({"hashedPassword": HASH} | fields)))
+    store.add_user(pb.AuthUserAddRequest(name=name, **({"hashedPassword": PASSWORD_HASH} | fields)))
     for role in roles:
         store.grant_role(name, role)
     return Principal(name, store.revision)
@@ -51,15 +51,15 @@ def add_user(store: AuthStore, name: str, *roles: str, **fields: Any) -> Princip
 def add_role(store: AuthStore, name: str, *permissions: tuple[int, bytes, bytes]) -> None:
     store.add_role(name)
     for permission in permissions:
-        store.grant_permission(name, permission_of(*permission))
+        store.grant_permission(name, make_permission(*permission))
 
 
-def permission_of(kind: int, key: bytes, end: bytes = b"") -> authpb.Permission:
-    return authpb.Permission(permType=kind, key=key, range_end=end)  # type: ignore[arg-type]
+def make_permission(perm_type: int, key: bytes, end: bytes = b"") -> authpb.Permission:
+    return authpb.Permission(permType=perm_type, key=key, range_end=end)  # type: ignore[arg-type]
 
 
-def enabled_store(buckets: Buckets | None = None) -> AuthStore:
-    store = new_store(buckets)
+def make_enabled_store(backend: FakeBackend | None = None) -> AuthStore:
+    store = make_auth_store(backend)
     add_user(store, ROOT, ROOT)
     store.enable()
     return store

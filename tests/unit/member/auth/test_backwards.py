@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.member.auth.backwards import Backwards
+from kvorum.member.auth.backwards import EtcdIntervalTree
 
-VECTORS = [
+ETCD_VECTORS = [
     (
         "cf el rw bj d0 e0 il jl",
         "jb+ kc+ lh+ mf+ nf+ ob- pd- qm+ ra- sq+ tj+ us+ vj+ wp+ xn+ yl+ zh+",
@@ -40,18 +40,20 @@ VECTORS = [
 as key and end, with + if they are allowed."""
 
 
-@pytest.mark.parametrize(("permissions", "answers"), VECTORS)
-def test_the_answers_of_etcds_tree(permissions: str, answers: str) -> None:
-    tree = Backwards(
+@pytest.mark.parametrize(("permissions", "cases"), ETCD_VECTORS)
+def test_results_match_etcd_interval_tree(permissions: str, cases: str) -> None:
+    tree = EtcdIntervalTree(
         (text[:1].encode(), None if text[1] == "0" else text[1:].encode())
         for text in permissions.split()
     )
-    for answer in answers.split():
-        key, end, allowed = answer
-        assert tree.allows(key.encode(), end.encode()) is (allowed == "+"), answer
+    for case in cases.split():
+        key, end, allowed = case
+        assert tree.allows_inverted_range(key.encode(), end.encode()) is (allowed == "+"), case
 
 
-def test_a_permission_for_no_key_has_its_place_in_the_tree() -> None:
-    assert not Backwards([(b"", None)]).allows(b"b", b"a")
-    assert Backwards([(b"", None), (b"a", None), (b"b", b"c")]).allows(b"b", b"a")
-    assert not Backwards([]).allows(b"b", b"a")
+def test_permission_with_empty_key_affects_tree_shape() -> None:
+    assert not EtcdIntervalTree([(b"", None)]).allows_inverted_range(b"b", b"a")
+    assert EtcdIntervalTree([(b"", None), (b"a", None), (b"b", b"c")]).allows_inverted_range(
+        b"b", b"a"
+    )
+    assert not EtcdIntervalTree([]).allows_inverted_range(b"b", b"a")

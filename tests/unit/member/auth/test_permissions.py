@@ -8,25 +8,30 @@ import pytest
 
 from kvorum.common import errors
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.types import NAMELESS, UNRECOGNIZED, LeaseID, Principal
+from kvorum.common.types import (
+    INVALID_TOKEN_PRINCIPAL,
+    UNAUTHENTICATED_PRINCIPAL,
+    LeaseID,
+    Principal,
+)
 from kvorum.member.auth import AuthStore
 from kvorum.member.lease.lessor import Lessor
-from kvorum.member.server.consensus.request import TAGS
-from kvorum.member.server.kv.operations import take_apart
-from kvorum.member.server.kv.permissions import Permissions
-from kvorum.member.server.kv.touches import KINDS_ON_KEYS, touches
+from kvorum.member.server.consensus.request import REQUEST_TAGS
+from kvorum.member.server.kv.operations import flatten_txn
+from kvorum.member.server.kv.permissions import PermissionChecker
+from kvorum.member.server.kv.touches import KV_REQUEST_KINDS, get_key_accesses
 from tests.unit.member.auth.auth_kit import (
-    BOTH,
     READ,
+    READWRITE,
     WRITE,
     add_role,
     add_user,
-    enabled_store,
-    permission_of,
+    make_enabled_store,
+    make_permission,
 )
 
-MINE, OTHERS = LeaseID(7), LeaseID(8)
-ON_KEYS = {
+OWN_LEASE, OTHER_LEASE = LeaseID(7), LeaseID(8)
+KEY_REQUEST_KINDS = {
     "RangeRequest": "range",
     "PutRequest": "put",
     "DeleteRangeRequest": "delete_range",
@@ -34,22 +39,22 @@ ON_KEYS = {
 }
 
 
-def put(key: bytes, **fields: Any) -> pb.RequestOp:
+def make_put_op(key: bytes, **fields: Any) -> pb.RequestOp:
     return pb.RequestOp(request_put=pb.PutRequest(key=key, **fields))
 
 
-def txn(*failure: pb.RequestOp, **fields: Any) -> pb.RequestOp:
+def make_txn_op(*failure: pb.RequestOp, **fields: Any) -> pb.RequestOp:
     return pb.RequestOp(request_txn=pb.TxnRequest(failure=failure, **fields))
 
 
-NESTED = txn(
-    txn(put(b"deep", prev_kv=True), compare=[pb.Compare(key=b"c", range_end=b"d")]),
+NESTED_TXN = make_txn_op(
+    make_txn_op(make_put_op(b"deep", prev_kv=True), compare=[pb.Compare(key=b"c", range_end=b"d")]),
     success=[pb.RequestOp(request_range=pb.RangeRequest(key=b"r")), pb.RequestOp()],
 ).request_txn
 
 
 @pytest.mark.parametrize(
-    ("request_", "found"),
+    ("request_", "expected"),
     [
         (pb.RangeRequest(key=b"a", range_end=b"\0"), [(False, b"a", b"\0", 0)]),
         (pb.PutRequest(key=b"a"), [(True, b"a", b"", 0)]),
@@ -63,7 +68,7 @@ NESTED = txn(
             [(True, b"a", b"b", 0), (False, b"a", b"b", 0)],
         ),
         (
-            NESTED,
+            NESTED_TXN,
             [
                 (False, b"r", b"", 0),
                 (False, b"c", b"d", 0),
@@ -73,133 +78,137 @@ NESTED = txn(
         ),
     ],
 )
-def test_what_a_request_touches(request_: Any, found: list[Any]) -> None:
-    kind = ON_KEYS[type(request_).__name__]
-    made = take_apart(request_) if kind == "txn" else request_
-    assert list(touches(kind, made)) == found
+def test_request_reports_accessed_key_ranges(request_: Any, expected: list[Any]) -> None:
+    kind = KEY_REQUEST_KINDS[type(request_).__name__]
+    parsed = flatten_txn(request_) if kind == "txn" else request_
+    assert list(get_key_accesses(kind, parsed)) == expected
 
 
-def test_no_kind_of_the_log_that_has_keys_is_forgotten() -> None:
+def test_key_access_covers_all_kv_request_kinds() -> None:
     kinds = pb.InternalRaftRequest.DESCRIPTOR.fields_by_name
-    found = {name for name in TAGS if kinds[name].message_type.name in ON_KEYS}
-    assert found == KINDS_ON_KEYS
+    kv_kinds = {name for name in REQUEST_TAGS if kinds[name].message_type.name in KEY_REQUEST_KINDS}
+    assert kv_kinds == KV_REQUEST_KINDS
 
 
-class Bench:
+class PermissionHarness:
     """Users, and the leases whose keys count. Ann may read a to m and write b to m."""
 
     def __init__(self) -> None:
-        self.auth: AuthStore = enabled_store()
-        add_role(self.auth, "r", (READ, b"a", b"b"), (BOTH, b"b", b"m"), (WRITE, b"x", b""))
+        self.auth: AuthStore = make_enabled_store()
+        add_role(self.auth, "r", (READ, b"a", b"b"), (READWRITE, b"b", b"m"), (WRITE, b"x", b""))
         add_user(self.auth, "ann", "r")
         add_user(self.auth, "bob")
         self.lessor = Lessor(lambda key, value: None, lambda key: None)
-        for lease in (MINE, OTHERS):
+        for lease in (OWN_LEASE, OTHER_LEASE):
             self.lessor.grant(lease, 100)
-        self.lessor.attach(MINE, b"b")
-        self.lessor.attach(OTHERS, b"z")
-        self.permissions = Permissions(self.auth, self.lessor)
+        self.lessor.attach(OWN_LEASE, b"b")
+        self.lessor.attach(OTHER_LEASE, b"z")
+        self.permissions = PermissionChecker(self.auth, self.lessor)
 
-    def who(self, name: str) -> Principal:
+    def get_principal(self, name: str) -> Principal:
         return Principal(name, self.auth.revision)
 
-    def may(self, kind: str, request: Any, name: str = "ann") -> bool:
+    def is_allowed(self, kind: str, request: Any, name: str = "ann") -> bool:
         try:
-            self.permissions.check(kind, request, self.who(name))
+            self.permissions.check(kind, request, self.get_principal(name))
         except errors.PermissionDenied:
             return False
         return True
 
 
 @pytest.fixture
-def bench() -> Bench:
-    return Bench()
+def harness() -> PermissionHarness:
+    return PermissionHarness()
 
 
-def test_keys(bench: Bench) -> None:
-    assert bench.may("range", pb.RangeRequest(key=b"a", range_end=b"m"))
-    assert not bench.may("range", pb.RangeRequest(key=b"a", range_end=b"m\0"))
-    assert not bench.may("put", pb.PutRequest(key=b"a"))
-    assert bench.may("put", pb.PutRequest(key=b"b", prev_kv=True))
-    assert bench.may("put", pb.PutRequest(key=b"x"))
-    assert not bench.may("put", pb.PutRequest(key=b"x", prev_kv=True))
-    assert not bench.may("delete_range", pb.DeleteRangeRequest(key=b"l", range_end=b"n"))
-    assert not bench.may("txn", take_apart(NESTED))
+def test_kv_requests_require_key_permissions(harness: PermissionHarness) -> None:
+    assert harness.is_allowed("range", pb.RangeRequest(key=b"a", range_end=b"m"))
+    assert not harness.is_allowed("range", pb.RangeRequest(key=b"a", range_end=b"m\0"))
+    assert not harness.is_allowed("put", pb.PutRequest(key=b"a"))
+    assert harness.is_allowed("put", pb.PutRequest(key=b"b", prev_kv=True))
+    assert harness.is_allowed("put", pb.PutRequest(key=b"x"))
+    assert not harness.is_allowed("put", pb.PutRequest(key=b"x", prev_kv=True))
+    assert not harness.is_allowed("delete_range", pb.DeleteRangeRequest(key=b"l", range_end=b"n"))
+    assert not harness.is_allowed("txn", flatten_txn(NESTED_TXN))
     for name, allowed in (("root", True), ("bob", False)):
-        assert bench.may("txn", take_apart(NESTED), name) is allowed
-        assert bench.may("put", pb.PutRequest(key=b"b"), name) is allowed
+        assert harness.is_allowed("txn", flatten_txn(NESTED_TXN), name) is allowed
+        assert harness.is_allowed("put", pb.PutRequest(key=b"b"), name) is allowed
 
 
 @pytest.mark.parametrize("kind", ["range", "put", "delete_range"])
-def test_who_is_not_known_is_told_so(bench: Bench, kind: str) -> None:
+def test_invalid_principal_gets_specific_error(harness: PermissionHarness, kind: str) -> None:
     request = pb.PutRequest(key=b"b")
     if kind != "put":
         request = pb.RangeRequest(key=b"b") if kind == "range" else pb.DeleteRangeRequest(key=b"b")
     for principal, error in (
-        (NAMELESS, errors.UserEmpty),
-        (UNRECOGNIZED, errors.InvalidAuthToken),
-        (Principal("ann", bench.auth.revision - 1), errors.AuthOldRevision),
-        (Principal("eve", bench.auth.revision), errors.PermissionDenied),
+        (UNAUTHENTICATED_PRINCIPAL, errors.UserEmpty),
+        (INVALID_TOKEN_PRINCIPAL, errors.InvalidAuthToken),
+        (Principal("ann", harness.auth.revision - 1), errors.AuthOldRevision),
+        (Principal("eve", harness.auth.revision), errors.PermissionDenied),
     ):
         with pytest.raises(error):
-            bench.permissions.check(kind, request, principal)
-    bench.auth.disable()
-    bench.permissions.check(kind, request, NAMELESS)
+            harness.permissions.check(kind, request, principal)
+    harness.auth.disable()
+    harness.permissions.check(kind, request, UNAUTHENTICATED_PRINCIPAL)
 
 
-def test_users_and_roles(bench: Bench) -> None:
+def test_auth_management_requires_root_except_for_own_account(harness: PermissionHarness) -> None:
     """Everybody may look at himself and at his roles, and root at all."""
-    assert bench.may("auth_user_get", pb.AuthUserGetRequest(name="ann"))
-    assert not bench.may("auth_user_get", pb.AuthUserGetRequest(name="bob"))
-    assert bench.may("auth_role_get", pb.AuthRoleGetRequest(role="r"))
-    assert not bench.may("auth_role_get", pb.AuthRoleGetRequest(role="r"), "bob")
-    others = {"auth_status", "auth_user_get", "auth_role_get"}
+    assert harness.is_allowed("auth_user_get", pb.AuthUserGetRequest(name="ann"))
+    assert not harness.is_allowed("auth_user_get", pb.AuthUserGetRequest(name="bob"))
+    assert harness.is_allowed("auth_role_get", pb.AuthRoleGetRequest(role="r"))
+    assert not harness.is_allowed("auth_role_get", pb.AuthRoleGetRequest(role="r"), "bob")
+    non_admin_kinds = {"auth_status", "auth_user_get", "auth_role_get"}
     kinds = {
         kind
         for kind in pb.InternalRaftRequest.DESCRIPTOR.fields_by_name
         if kind.startswith("auth_")
     }
-    assert len(kinds - others) == 13
-    for kind in sorted(kinds - others):
-        assert bench.may(kind, None, "root"), kind
-        assert not bench.may(kind, None), kind
+    assert len(kinds - non_admin_kinds) == 13
+    for kind in sorted(kinds - non_admin_kinds):
+        assert harness.is_allowed(kind, None, "root"), kind
+        assert not harness.is_allowed(kind, None), kind
 
 
-def test_a_lease_belongs_to_who_may_write_all_its_keys(bench: Bench) -> None:
-    mine, others = (pb.LeaseRevokeRequest(ID=lease) for lease in (MINE, OTHERS))
-    assert bench.may("lease_revoke", mine)
-    assert not bench.may("lease_revoke", others)
-    assert bench.may("lease_revoke", pb.LeaseRevokeRequest(ID=99))  # there is none
-    assert bench.may("put", pb.PutRequest(key=b"c", lease=MINE))
-    assert not bench.may("put", pb.PutRequest(key=b"c", lease=OTHERS))
+def test_lease_use_requires_write_access_to_all_attached_keys(harness: PermissionHarness) -> None:
+    revoke_own, revoke_other = (
+        pb.LeaseRevokeRequest(ID=lease) for lease in (OWN_LEASE, OTHER_LEASE)
+    )
+    assert harness.is_allowed("lease_revoke", revoke_own)
+    assert not harness.is_allowed("lease_revoke", revoke_other)
+    assert harness.is_allowed("lease_revoke", pb.LeaseRevokeRequest(ID=99))  # there is none
+    assert harness.is_allowed("put", pb.PutRequest(key=b"c", lease=OWN_LEASE))
+    assert not harness.is_allowed("put", pb.PutRequest(key=b"c", lease=OTHER_LEASE))
 
 
 @pytest.mark.interpreted_only
-def test_who_may_write_a_lease_s_keys_is_remembered_as_long_as_it_is_true(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+def test_lease_permission_is_cached_until_keys_or_roles_change(
+    harness: PermissionHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    asked: list[LeaseID] = []
-    keys_of = bench.permissions.keys_of
-    monkeypatch.setattr(bench.permissions, "keys_of", lambda id: asked.append(id) or keys_of(id))
-    attach = pb.PutRequest(key=b"c", lease=MINE)
-    assert bench.may("put", attach)
-    assert bench.may("put", attach)
-    assert asked == [MINE]
+    lookups: list[LeaseID] = []
+    get_keys = harness.permissions.get_lease_keys
+    monkeypatch.setattr(
+        harness.permissions, "get_lease_keys", lambda id: lookups.append(id) or get_keys(id)
+    )
+    attach = pb.PutRequest(key=b"c", lease=OWN_LEASE)
+    assert harness.is_allowed("put", attach)
+    assert harness.is_allowed("put", attach)
+    assert lookups == [OWN_LEASE]
     # Root attaches a key that ann may not write.
-    assert bench.may("put", pb.PutRequest(key=b"z", lease=MINE), "root")
-    bench.lessor.attach(MINE, b"z")
-    assert not bench.may("put", attach)
-    bench.lessor.detach(b"z")
-    assert bench.may("put", attach)
+    assert harness.is_allowed("put", pb.PutRequest(key=b"z", lease=OWN_LEASE), "root")
+    harness.lessor.attach(OWN_LEASE, b"z")
+    assert not harness.is_allowed("put", attach)
+    harness.lessor.detach(b"z")
+    assert harness.is_allowed("put", attach)
     # Her role changes.
-    bench.auth.revoke_permission("r", b"b", b"m")
-    bench.auth.grant_permission("r", permission_of(BOTH, b"c"))
-    assert not bench.may("put", attach)
+    harness.auth.revoke_permission("r", b"b", b"m")
+    harness.auth.grant_permission("r", make_permission(READWRITE, b"c"))
+    assert not harness.is_allowed("put", attach)
 
 
-def test_keys_that_were_attached_without_a_question(bench: Bench) -> None:
-    attach = pb.PutRequest(key=b"c", lease=MINE)
-    assert bench.may("put", attach)
-    bench.lessor.attach(MINE, b"z")  # while users were not checked, say
-    bench.permissions.forget()
-    assert not bench.may("put", attach)
+def test_cache_reset_detects_keys_attached_without_check(harness: PermissionHarness) -> None:
+    attach = pb.PutRequest(key=b"c", lease=OWN_LEASE)
+    assert harness.is_allowed("put", attach)
+    harness.lessor.attach(OWN_LEASE, b"z")  # while users were not checked, say
+    harness.permissions.clear_cache()
+    assert not harness.is_allowed("put", attach)

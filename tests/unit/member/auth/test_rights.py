@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.common.keyranges import KeyRanges
-from kvorum.member.auth import Rights
-from tests.unit.member.auth.auth_kit import BOTH, READ, WRITE, permission_of
+from kvorum.common.keyranges import KeyRangeSet
+from kvorum.member.auth import UserPermissions
+from tests.unit.member.auth.auth_kit import READ, READWRITE, WRITE, make_permission
 
 ALPHABET = b"\x00ab\xff"
 KEYS = [bytes(k) for k in [(), *((x,) for x in ALPHABET)]]
@@ -21,47 +21,51 @@ ends = keys | st.none()
 ranges = st.lists(st.tuples(keys, ends), max_size=6)
 
 
-def within(key: bytes, start: bytes, end: bytes | None) -> bool:
+def is_in_range(key: bytes, start: bytes, end: bytes | None) -> bool:
     return start <= key and (end is None or key < end)
 
 
 @given(ranges, ranges)
-def test_a_set_has_the_keys_of_its_ranges(first: list, second: list) -> None:  # type: ignore[type-arg]
-    found, other = KeyRanges(), KeyRanges()
+def test_range_set_contains_keys_of_its_ranges(first: list, second: list) -> None:  # type: ignore[type-arg]
+    range_set, other = KeyRangeSet(), KeyRangeSet()
     for start, end in first:
-        found.add(start, end)
+        range_set.add(start, end)
     for start, end in second:
         other.add(start, end)
-    found.update(other)
+    range_set.update(other)
     for key in KEYS:
-        assert (key in found) == any(within(key, *each) for each in first + second)
+        assert (key in range_set) == any(
+            is_in_range(key, *key_range) for key_range in first + second
+        )
 
 
 @given(ranges, keys, ends)
-def test_a_range_is_covered_if_all_its_keys_are_there(
-    given: list[tuple[bytes, bytes | None]], start: bytes, end: bytes | None
+def test_range_is_covered_only_without_gaps(
+    key_ranges: list[tuple[bytes, bytes | None]], start: bytes, end: bytes | None
 ) -> None:
-    found = KeyRanges()
-    for each in given:
-        found.add(*each)
-    reached: bytes | None = start
-    while reached is not None and (end is None or reached < end or reached == start):
-        holding = [stop for begin, stop in given if within(reached, begin, stop)]
-        if not holding:
+    range_set = KeyRangeSet()
+    for key_range in key_ranges:
+        range_set.add(*key_range)
+    covered_to: bytes | None = start
+    while covered_to is not None and (end is None or covered_to < end or covered_to == start):
+        range_ends = [stop for begin, stop in key_ranges if is_in_range(covered_to, begin, stop)]
+        if not range_ends:
             break
-        reached = None if None in holding else max(stop for stop in holding if stop is not None)
-    covered = reached is None or (end is not None and end <= reached and reached > start)
-    assert found.covers(start, end) == covered
+        covered_to = (
+            None if None in range_ends else max(stop for stop in range_ends if stop is not None)
+        )
+    covered = covered_to is None or (end is not None and end <= covered_to and covered_to > start)
+    assert range_set.covers(start, end) == covered
 
 
-def test_what_a_permission_allows() -> None:
-    rights = Rights(is_root=False)
-    rights.grant(permission_of(READ, b"k"))
-    rights.grant(permission_of(BOTH, b"p", b"q"))
-    rights.grant(permission_of(READ, b"q", b"r"))
-    rights.grant(permission_of(WRITE, b"x", b"\0"))
-    rights.grant(permission_of(BOTH, b"", b"\0"))  # of an old etcd, where it gives nothing
-    rights.grant(permission_of(7, b"a", b"\0"))  # of a type that is none
+def test_permissions_allow_only_granted_ranges() -> None:
+    perms = UserPermissions(is_root=False)
+    perms.grant(make_permission(READ, b"k"))
+    perms.grant(make_permission(READWRITE, b"p", b"q"))
+    perms.grant(make_permission(READ, b"q", b"r"))
+    perms.grant(make_permission(WRITE, b"x", b"\0"))
+    perms.grant(make_permission(READWRITE, b"", b"\0"))  # of an old etcd, where it gives nothing
+    perms.grant(make_permission(7, b"a", b"\0"))  # of a type that is none
     allowed = [
         (b"k", b"", False),
         (b"p", b"r", False),  # by two permissions that touch each other
@@ -81,7 +85,7 @@ def test_what_a_permission_allows() -> None:
         (b"a", b"", False),
     ]
     for key, end, write in allowed:
-        assert rights.allows(key, end, write=write), (key, end)
+        assert perms.allows(key, end, write=write), (key, end)
     for key, end, write in denied:
-        assert not rights.allows(key, end, write=write), (key, end)
-    assert Rights(is_root=True).allows(b"a", b"\0", write=True)
+        assert not perms.allows(key, end, write=write), (key, end)
+    assert UserPermissions(is_root=True).allows(b"a", b"\0", write=True)

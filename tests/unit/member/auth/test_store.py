@@ -9,33 +9,40 @@ import pytest
 from kvorum.common import errors
 from kvorum.common.errors import EtcdError
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.types import ANONYMOUS, NAMELESS, UNRECOGNIZED, Principal
+from kvorum.common.types import (
+    ANONYMOUS,
+    INVALID_TOKEN_PRINCIPAL,
+    UNAUTHENTICATED_PRINCIPAL,
+    Principal,
+)
 from kvorum.member.auth import ROOT, AuthStore
-from kvorum.member.auth.store import NoPasswordUser, check_known
+from kvorum.member.auth.store import NoPasswordUserError, check_authenticated
 from tests.unit.member.auth.auth_kit import (
-    BOTH,
-    HASH,
+    PASSWORD_HASH,
     READ,
+    READWRITE,
     WRITE,
-    Buckets,
+    FakeBackend,
     add_role,
     add_user,
-    enabled_store,
-    new_store,
-    permission_of,
+    make_auth_store,
+    make_enabled_store,
+    make_permission,
 )
 
-Change = Callable[[AuthStore], object]
+StoreChange = Callable[[AuthStore], object]
 
 
-def password(name: str, clear: str = "", hashed: str = "") -> pb.AuthUserChangePasswordRequest:
-    return pb.AuthUserChangePasswordRequest(name=name, password=clear, hashedPassword=hashed)
+def make_password_request(
+    name: str, plaintext: str = "", hashed: str = ""
+) -> pb.AuthUserChangePasswordRequest:
+    return pb.AuthUserChangePasswordRequest(name=name, password=plaintext, hashedPassword=hashed)
 
 
 @pytest.fixture
 def store() -> AuthStore:
     """Users are checked; ann may read a to c, and bob has no role."""
-    store = enabled_store()
+    store = make_enabled_store()
     add_role(store, "reader", (READ, b"a", b"c"))
     add_user(store, "ann", "reader")
     add_user(store, "bob")
@@ -45,15 +52,15 @@ def store() -> AuthStore:
 # Records
 
 
-def test_records_are_etcds() -> None:
+def test_record_format_matches_etcd() -> None:
     """The samples of a real database, and the first revision of a new one."""
-    buckets = Buckets()
-    store = new_store(buckets)
-    assert buckets.content == {("auth", b"authRevision"): (1).to_bytes(8, "big")}
-    add_role(store, "r1", (WRITE, b"z", b"\0"), (BOTH, b"foo", b"fop"), (READ, b"bar", b""))
+    backend = FakeBackend()
+    store = make_auth_store(backend)
+    assert backend.content == {("auth", b"authRevision"): (1).to_bytes(8, "big")}
+    add_role(store, "r1", (WRITE, b"z", b"\0"), (READWRITE, b"foo", b"fop"), (READ, b"bar", b""))
     add_user(store, "np", options={"no_password": True})
     add_user(store, "u", "r1")
-    content = buckets.content
+    content = backend.content
     assert content["authRoles", b"r1"].hex() == (
         "0a02723112051203626172120c08021203666f6f1a03666f701208080112017a1a0100"
     )
@@ -63,89 +70,94 @@ def test_records_are_etcds() -> None:
     assert ("auth", b"authEnabled") not in content
 
 
-def test_what_is_stored_comes_back(store: AuthStore) -> None:
-    buckets = store._backend
-    assert isinstance(buckets, Buckets)
-    again = new_store(buckets)
-    assert (again.enabled, again.revision) == (True, store.revision)
-    assert again.users() == ["ann", "bob", "root"]
-    assert again.roles_of("ann") == ["reader"]
-    assert again.permissions_of("reader") == [permission_of(READ, b"a", b"c")]
-    before = dict(buckets.content)
+def test_restore_loads_users_and_roles(store: AuthStore) -> None:
+    backend = store._backend
+    assert isinstance(backend, FakeBackend)
+    restored = make_auth_store(backend)
+    assert (restored.enabled, restored.revision) == (True, store.revision)
+    assert restored.list_users() == ["ann", "bob", "root"]
+    assert restored.get_user_roles("ann") == ["reader"]
+    assert restored.get_role_permissions("reader") == [make_permission(READ, b"a", b"c")]
+    before = dict(backend.content)
     store.disable()
-    again.restore()
-    assert not again.enabled
-    assert buckets.content.keys() == before.keys()
+    restored.restore()
+    assert not restored.enabled
+    assert backend.content.keys() == before.keys()
 
 
 # Refusals change nothing
 
-REFUSED: list[tuple[Change, type[EtcdError]]] = [
+REJECTED_CHANGES: list[tuple[StoreChange, type[EtcdError]]] = [
     (lambda s: add_user(s, ""), errors.UserEmpty),
     (lambda s: add_user(s, "ann"), errors.UserAlreadyExist),
-    (lambda s: add_user(s, "new", hashedPassword="&"), NoPasswordUser),
+    (lambda s: add_user(s, "new", hashedPassword="&"), NoPasswordUserError),
     (lambda s: s.delete_user(ROOT), errors.InvalidAuthMgmt),
     (lambda s: s.delete_user("eve"), errors.UserNotFound),
-    (lambda s: s.change_password(password("eve")), errors.UserNotFound),
-    (lambda s: s.change_password(password("ann", hashed="A")), NoPasswordUser),
+    (lambda s: s.change_password(make_password_request("eve")), errors.UserNotFound),
+    (lambda s: s.change_password(make_password_request("ann", hashed="A")), NoPasswordUserError),
     (lambda s: s.grant_role("eve", "nothing"), errors.UserNotFound),
     (lambda s: s.grant_role("ann", "nothing"), errors.RoleNotFound),
     (lambda s: s.revoke_role(ROOT, ROOT), errors.InvalidAuthMgmt),
     (lambda s: s.revoke_role("eve", "reader"), errors.UserNotFound),
     (lambda s: s.revoke_role("bob", "reader"), errors.RoleNotGranted),
-    (lambda s: s.roles_of("eve"), errors.UserNotFound),
+    (lambda s: s.get_user_roles("eve"), errors.UserNotFound),
     (lambda s: s.add_role(""), errors.RoleEmpty),
     (lambda s: s.add_role("reader"), errors.RoleAlreadyExist),
     (lambda s: s.delete_role(ROOT), errors.InvalidAuthMgmt),
     (lambda s: s.delete_role("nothing"), errors.RoleNotFound),
-    (lambda s: s.permissions_of("nothing"), errors.RoleNotFound),
-    (lambda s: s.grant_permission("nothing", permission_of(READ, b"")), errors.InvalidAuthMgmt),
-    (lambda s: s.grant_permission("reader", permission_of(0, b"b", b"b")), errors.InvalidAuthMgmt),
-    (lambda s: s.grant_permission("nothing", permission_of(READ, b"a")), errors.RoleNotFound),
+    (lambda s: s.get_role_permissions("nothing"), errors.RoleNotFound),
+    (lambda s: s.grant_permission("nothing", make_permission(READ, b"")), errors.InvalidAuthMgmt),
+    (
+        lambda s: s.grant_permission("reader", make_permission(0, b"b", b"b")),
+        errors.InvalidAuthMgmt,
+    ),
+    (lambda s: s.grant_permission("nothing", make_permission(READ, b"a")), errors.RoleNotFound),
     (lambda s: s.revoke_permission("nothing", b"a", b"c"), errors.RoleNotFound),
     (lambda s: s.revoke_permission("reader", b"a", b""), errors.PermissionNotGranted),
 ]
 
 
-@pytest.mark.parametrize(("change", "error"), REFUSED)
-def test_a_refusal_changes_nothing(
-    store: AuthStore, change: Change, error: type[EtcdError]
+@pytest.mark.parametrize(("change", "error"), REJECTED_CHANGES)
+def test_rejected_change_leaves_store_unchanged(
+    store: AuthStore, change: StoreChange, error: type[EtcdError]
 ) -> None:
-    buckets = store._backend
-    assert isinstance(buckets, Buckets)
-    before, revision = dict(buckets.content), store.revision
+    backend = store._backend
+    assert isinstance(backend, FakeBackend)
+    before, revision = dict(backend.content), store.revision
     with pytest.raises(error):
         change(store)
-    assert (buckets.content, store.revision) == (before, revision)
+    assert (backend.content, store.revision) == (before, revision)
 
 
-CHANGES: list[Change] = [
+VALID_CHANGES: list[StoreChange] = [
     lambda s: add_user(s, "new"),
     lambda s: s.delete_user("ann"),
-    lambda s: s.change_password(password("ann", hashed=HASH)),
+    lambda s: s.change_password(make_password_request("ann", hashed=PASSWORD_HASH)),
     lambda s: s.grant_role("bob", "reader"),
     lambda s: s.revoke_role("ann", "reader"),
     lambda s: s.add_role("new"),
     lambda s: s.delete_role("reader"),
-    lambda s: s.grant_permission("reader", permission_of(READ, b"x")),
+    lambda s: s.grant_permission("reader", make_permission(READ, b"x")),
     lambda s: s.revoke_permission("reader", b"a", b"c"),
     lambda s: s.disable(),
 ]
 
 
-@pytest.mark.parametrize("change", CHANGES)
-def test_a_change_makes_what_was_recognized_before_old(store: AuthStore, change: Change) -> None:
+@pytest.mark.parametrize("change", VALID_CHANGES)
+def test_change_bumps_revision_and_invalidates_principals(
+    store: AuthStore, change: StoreChange
+) -> None:
     ann = Principal("ann", store.revision)
-    assert store.rights_of(ann).allows(b"a", b"b", write=False)
+    assert store.get_user_permissions(ann).allows(b"a", b"b", write=False)
     revision = store.revision
     change(store)
     assert store.revision == revision + 1
     with pytest.raises(errors.AuthOldRevision):
-        store.rights_of(ann)
+        store.get_user_permissions(ann)
 
 
-def test_what_changes_nothing_leaves_the_revision() -> None:
-    store = new_store()
+def test_enable_and_noop_changes_keep_revision() -> None:
+    store = make_auth_store()
     store.disable()
     add_user(store, ROOT, ROOT)
     revision = store.revision
@@ -158,8 +170,8 @@ def test_what_changes_nothing_leaves_the_revision() -> None:
 # Particular changes
 
 
-def test_only_with_root_users_can_be_checked() -> None:
-    store = new_store()
+def test_enabling_auth_requires_root_user_with_root_role() -> None:
+    store = make_auth_store()
     with pytest.raises(errors.RootUserNotExist):
         store.enable()
     add_user(store, ROOT)
@@ -168,29 +180,29 @@ def test_only_with_root_users_can_be_checked() -> None:
     store.grant_role(ROOT, ROOT)  # there is no such role, and need not be
     store.enable()
     assert store.enabled
-    assert store.own_principal() == Principal(ROOT, store.revision)
+    assert store.get_internal_principal() == Principal(ROOT, store.revision)
     store.disable()
-    assert store.own_principal() is ANONYMOUS
+    assert store.get_internal_principal() is ANONYMOUS
     store.delete_user(ROOT)
 
 
-def test_a_permission_for_the_same_range_is_replaced(store: AuthStore) -> None:
-    store.grant_permission("reader", permission_of(WRITE, b"a", b"c"))
-    store.grant_permission("reader", permission_of(READ, b"a"))
-    assert [(p.permType, p.range_end) for p in store.permissions_of("reader")] == [
+def test_grant_replaces_permission_for_same_range(store: AuthStore) -> None:
+    store.grant_permission("reader", make_permission(WRITE, b"a", b"c"))
+    store.grant_permission("reader", make_permission(READ, b"a"))
+    assert [(p.permType, p.range_end) for p in store.get_role_permissions("reader")] == [
         (WRITE, b"c"),
         (READ, b""),
     ]
     store.revoke_permission("reader", b"a", b"c")
-    assert store.permissions_of("reader") == [permission_of(READ, b"a")]
+    assert store.get_role_permissions("reader") == [make_permission(READ, b"a")]
 
 
-def test_the_role_root_may_do_everything_whatever_is_granted_to_it(store: AuthStore) -> None:
+def test_root_role_has_full_access_regardless_of_grants(store: AuthStore) -> None:
     store.add_role(ROOT)
-    assert store.permissions_of(ROOT) == [permission_of(BOTH, b"", b"\0")]
+    assert store.get_role_permissions(ROOT) == [make_permission(READWRITE, b"", b"\0")]
     store.grant_role("bob", ROOT)
     bob = Principal("bob", store.revision)
-    assert store.rights_of(bob).allows(b"a", b"\0", write=True)
+    assert store.get_user_permissions(bob).allows(b"a", b"\0", write=True)
     assert store.has_role("bob", ROOT)
     store.check_root(bob)
 
@@ -198,31 +210,31 @@ def test_the_role_root_may_do_everything_whatever_is_granted_to_it(store: AuthSt
 # Who asks
 
 
-def test_who_is_not_known() -> None:
-    store = enabled_store()
-    refusals = [
+def test_permission_lookup_rejects_invalid_principals() -> None:
+    store = make_enabled_store()
+    cases = [
         (ANONYMOUS, errors.UserEmpty),
-        (NAMELESS, errors.UserEmpty),
-        (UNRECOGNIZED, errors.InvalidAuthToken),
+        (UNAUTHENTICATED_PRINCIPAL, errors.UserEmpty),
+        (INVALID_TOKEN_PRINCIPAL, errors.InvalidAuthToken),
         (Principal("root", store.revision - 1), errors.AuthOldRevision),
         (Principal("eve", store.revision), errors.PermissionDenied),
         (Principal("", store.revision), errors.PermissionDenied),  # a certificate without a name
     ]
-    for principal, error in refusals:
+    for principal, error in cases:
         with pytest.raises(error):
-            store.rights_of(principal)
+            store.get_user_permissions(principal)
 
 
-def test_who_is_not_root(store: AuthStore) -> None:
-    refusals = [
+def test_root_check_rejects_non_root_principals(store: AuthStore) -> None:
+    cases = [
         (ANONYMOUS, errors.UserEmpty),
-        (NAMELESS, errors.UserEmpty),
-        (UNRECOGNIZED, errors.InvalidAuthToken),
+        (UNAUTHENTICATED_PRINCIPAL, errors.UserEmpty),
+        (INVALID_TOKEN_PRINCIPAL, errors.InvalidAuthToken),
         (Principal("", store.revision), errors.UserEmpty),
         (Principal("eve", store.revision), errors.UserNotFound),
         (Principal("ann", store.revision), errors.PermissionDenied),
     ]
-    for principal, error in refusals:
+    for principal, error in cases:
         with pytest.raises(error):
             store.check_root(principal)
         assert not store.is_root(principal)
@@ -230,10 +242,10 @@ def test_who_is_not_root(store: AuthStore) -> None:
     assert store.is_root(Principal(ROOT, 1))
 
 
-def test_who_is_known() -> None:
+def test_authentication_check_rejects_missing_or_invalid_token() -> None:
     for principal in (ANONYMOUS, Principal("", 5), Principal("x", 0)):
-        check_known(principal)
+        check_authenticated(principal)
     with pytest.raises(errors.UserEmpty):
-        check_known(NAMELESS)
+        check_authenticated(UNAUTHENTICATED_PRINCIPAL)
     with pytest.raises(errors.InvalidAuthToken):
-        check_known(UNRECOGNIZED)
+        check_authenticated(INVALID_TOKEN_PRINCIPAL)

@@ -8,17 +8,33 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvorum.member.backend import Backend, Bucket, CorruptError
-from kvorum.member.backend.bucket import KEY_LIMIT, PREFIX, loaded_item, stored_item, stored_key
+from kvorum.member.backend import Backend, Bucket, CorruptDatabaseError
+from kvorum.member.backend.bucket import (
+    LMDB_MAX_KEY_BYTES,
+    LONG_KEY_PREFIX_BYTES,
+    decode_lmdb_item,
+    encode_lmdb_item,
+    encode_lmdb_key,
+)
 
-LONG = b"n" * PREFIX
+LONG_PREFIX = b"n" * LONG_KEY_PREFIX_BYTES
 USERS = Bucket.AUTH_USERS
 
-tails = st.text(alphabet="\x00am\xff", max_size=40).map(lambda text: text.encode("latin-1"))
-names = st.builds(
-    lambda head, tail: head + tail,
-    st.sampled_from([b"a", b"n", LONG[:-1], LONG, LONG + b"m" * 30, LONG + b"m" * 32, LONG * 2]),
-    tails,
+suffixes = st.text(alphabet="\x00am\xff", max_size=40).map(lambda text: text.encode("latin-1"))
+keys = st.builds(
+    lambda prefix, suffix: prefix + suffix,
+    st.sampled_from(
+        [
+            b"a",
+            b"n",
+            LONG_PREFIX[:-1],
+            LONG_PREFIX,
+            LONG_PREFIX + b"m" * 30,
+            LONG_PREFIX + b"m" * 32,
+            LONG_PREFIX * 2,
+        ]
+    ),
+    suffixes,
 )
 
 
@@ -29,31 +45,31 @@ def backend(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Backend]:
     backend.close()
 
 
-def test_lmdb_has_the_limit_we_think(backend: Backend) -> None:
-    assert backend.database.env.max_key_size() == KEY_LIMIT
+def test_key_limit_matches_lmdb(backend: Backend) -> None:
+    assert backend.database.env.max_key_size() == LMDB_MAX_KEY_BYTES
 
 
-@given(names, st.binary(max_size=20))
-def test_a_stored_item_is_loaded_again(key: bytes, value: bytes) -> None:
-    place, record = stored_item(key, value)
-    assert place == stored_key(key)
-    assert 0 < len(place) <= KEY_LIMIT
-    assert loaded_item(place, record) == (key, value)
+@given(keys, st.binary(max_size=20))
+def test_item_encoding_round_trips(key: bytes, value: bytes) -> None:
+    lmdb_key, record = encode_lmdb_item(key, value)
+    assert lmdb_key == encode_lmdb_key(key)
+    assert 0 < len(lmdb_key) <= LMDB_MAX_KEY_BYTES
+    assert decode_lmdb_item(lmdb_key, record) == (key, value)
 
 
 @settings(max_examples=60)
-@given(st.dictionaries(names, st.binary(max_size=5), max_size=12), st.lists(names, max_size=6))
+@given(st.dictionaries(keys, st.binary(max_size=5), max_size=12), st.lists(keys, max_size=6))
 def test_ranges_are_in_key_order_in_every_layer(
     backend: Backend, content: dict[bytes, bytes], bounds: list[bytes]
 ) -> None:
     for key, _ in backend.range(USERS, b"", None):
         backend.delete(USERS, key)
-    for number, (key, value) in enumerate(content.items()):
-        backend.put(USERS, key, b"old" if number % 3 else value)
-        if number == len(content) // 2:
+    for i, (key, value) in enumerate(content.items()):
+        backend.put(USERS, key, b"old" if i % 3 else value)
+        if i == len(content) // 2:
             backend.commit_now()
-    for number, (key, value) in enumerate(content.items()):
-        if number % 3:
+    for i, (key, value) in enumerate(content.items()):
+        if i % 3:
             backend.put(USERS, key, value)
     check_ranges(backend, content, bounds)
     backend.commit_now()
@@ -75,13 +91,13 @@ def check_ranges(backend: Backend, content: dict[bytes, bytes], bounds: list[byt
             assert backend.range(USERS, lo, hi, 2) == expected[:2]
 
 
-def test_an_empty_key_is_refused(backend: Backend) -> None:
+def test_empty_key_is_rejected(backend: Backend) -> None:
     with pytest.raises(ValueError, match="empty key in bucket auth"):
         backend.put("auth", b"", b"")
     assert backend.get("auth", b"") is None
 
 
-def test_buckets_have_etcds_names() -> None:
+def test_bucket_names_match_etcd() -> None:
     assert sorted(Bucket) == [
         "alarm",
         "auth",
@@ -96,7 +112,7 @@ def test_buckets_have_etcds_names() -> None:
     ]
 
 
-def test_an_unknown_bucket_is_refused(backend: Backend) -> None:
+def test_unknown_bucket_is_rejected(backend: Backend) -> None:
     with pytest.raises(KeyError):
         backend.put("v2", b"a", b"")
 
@@ -105,6 +121,6 @@ def test_an_unknown_bucket_is_refused(backend: Backend) -> None:
     "record",
     [b"", b"\0\0\2", b"\0\0\2\x58" + b"b" * 600, b"\xff\xff\xff\xff" + b"a" * 600, b"\0\0\0\1a"],
 )
-def test_a_long_key_whose_record_is_damaged_is_told(record: bytes) -> None:
-    with pytest.raises(CorruptError, match="does not match its position"):
-        loaded_item(stored_key(b"a" * 600), record)
+def test_corrupt_long_key_record_is_detected(record: bytes) -> None:
+    with pytest.raises(CorruptDatabaseError, match="does not match its position"):
+        decode_lmdb_item(encode_lmdb_key(b"a" * 600), record)

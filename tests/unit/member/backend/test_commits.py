@@ -19,34 +19,34 @@ from kvorum.member.backend import (
     Bucket,
     CommitError,
     ReadView,
-    ViewLostError,
+    ViewClosedError,
 )
-from kvorum.member.backend.backend import RECORD_COST
-from kvorum.member.backend.committer import Batches
-from kvorum.member.backend.database import Database, Sizes
-from tests.harness.databases import COMMIT_POINTS, content_on_disk, run
+from kvorum.member.backend.backend import RECORD_OVERHEAD_BYTES
+from kvorum.member.backend.committer import CommitBatches
+from kvorum.member.backend.database import Database, DatabaseSizes
+from tests.harness.databases import COMMIT_FAILPOINTS, read_meta_bucket, run_with_backend
 
 
-class Gate:
+class CommitGate:
     """Holds the commit thread until opened."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.entered = threading.Semaphore(0)
-        self.open = threading.Semaphore(0)
+        self.permits = threading.Semaphore(0)
         write = Database.write
 
-        def gated(database: Database, batches: Batches) -> Sizes:
+        def gated_write(database: Database, batches: CommitBatches) -> DatabaseSizes:
             self.entered.release()
-            assert self.open.acquire(timeout=20)
+            assert self.permits.acquire(timeout=20)
             return write(database, batches)
 
-        monkeypatch.setattr(Database, "write", gated)
+        monkeypatch.setattr(Database, "write", gated_write)
 
 
 def test_reads_see_all_three_layers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(backend: Backend) -> None:
-        gate = Gate(monkeypatch)
-        gate.open.release()
+        gate = CommitGate(monkeypatch)
+        gate.permits.release()
         for key in (b"disk", b"frozen", b"overlay", b"gone1", b"gone2"):
             backend.put("key", key, b"disk")
         await backend.commit()
@@ -63,13 +63,13 @@ def test_reads_see_all_three_layers(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         assert backend.range("auth", b"", None) == [(b"other", b"overlay")]
         expected = {b"disk": b"disk", b"frozen": b"frozen", b"overlay": b"overlay"}
         check_reads(backend, expected)
-        gate.open.release(2)
+        gate.permits.release(2)
         await commit
         check_reads(backend, expected)
         await backend.commit()
         check_reads(backend, expected)
 
-    run(tmp_path, scenario)
+    run_with_backend(tmp_path, scenario)
 
 
 def check_reads(backend: Backend, expected: dict[bytes, bytes]) -> None:
@@ -82,96 +82,96 @@ def check_reads(backend: Backend, expected: dict[bytes, bytes]) -> None:
     assert backend.range("key", b"e", b"p", 1) == [(b"frozen", b"frozen")]
 
 
-def test_a_commit_waits_for_what_was_written_before_it(
+def test_commit_waits_for_all_earlier_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One that is asked for during another is answered by the next, not by that one."""
 
     async def scenario(backend: Backend) -> None:
-        gate = Gate(monkeypatch)
+        gate = CommitGate(monkeypatch)
         backend.put("meta", b"a", b"1")
         first = asyncio.create_task(backend.commit())
         await asyncio.to_thread(gate.entered.acquire)
         backend.put("meta", b"b", b"1")
         second = asyncio.create_task(backend.commit())
-        gate.open.release()
+        gate.permits.release()
         await first
         with backend.read_view() as view:
             assert list(view.items("meta")) == [(b"a", b"1")]
         assert not second.done()
-        gate.open.release()
+        gate.permits.release()
         await second
         with backend.read_view() as view:
             assert list(view.items("meta")) == [(b"a", b"1"), (b"b", b"1")]
-        assert backend.commits == 2
+        assert backend.commit_count == 2
         await backend.commit()
-        assert backend.commits == 2, "there was nothing to commit"
+        assert backend.commit_count == 2, "there was nothing to commit"
 
-    run(tmp_path, scenario)
+    run_with_backend(tmp_path, scenario)
 
 
-def test_what_is_in_memory_only_is_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_uncommitted_bytes_are_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Until the commit that has it is on disk."""
 
     async def scenario(backend: Backend) -> None:
-        gate = Gate(monkeypatch)
+        gate = CommitGate(monkeypatch)
         backend.put("meta", b"a", bytes(1000))
         first = asyncio.create_task(backend.commit())
         await asyncio.to_thread(gate.entered.acquire)
         backend.put_revision(bytes(17), bytes(2000))
-        assert backend.uncommitted == 3000 + 2 * RECORD_COST
-        gate.open.release()
+        assert backend.uncommitted_bytes == 3000 + 2 * RECORD_OVERHEAD_BYTES
+        gate.permits.release()
         await first
-        assert backend.uncommitted == 2000 + RECORD_COST
-        gate.open.release()
+        assert backend.uncommitted_bytes == 2000 + RECORD_OVERHEAD_BYTES
+        gate.permits.release()
         await backend.commit()
-        assert backend.uncommitted == 0
+        assert backend.uncommitted_bytes == 0
 
-    run(tmp_path, scenario)
+    run_with_backend(tmp_path, scenario)
 
 
-def test_a_commit_happens_by_itself_after_the_interval(tmp_path: Path) -> None:
+def test_commit_runs_automatically_after_batch_interval(tmp_path: Path) -> None:
     async def scenario(backend: Backend) -> None:
-        done = asyncio.Event()
-        backend.on_commit = done.set
+        committed = asyncio.Event()
+        backend.on_commit = committed.set
         backend.put("meta", b"a", b"1")
-        await done.wait()
-        assert (backend.commits, backend.pending_ops) == (1, 0)
+        await committed.wait()
+        assert (backend.commit_count, backend.pending_ops) == (1, 0)
 
-    run(tmp_path, scenario, batch_interval=0.01)
+    run_with_backend(tmp_path, scenario, batch_interval=0.01)
 
 
-@pytest.mark.parametrize("how", ["put", "put_revision", "delete_revisions", "commit_soon"])
-def test_a_commit_happens_early_at_the_limit_or_when_asked(tmp_path: Path, how: str) -> None:
+@pytest.mark.parametrize("trigger", ["put", "put_revision", "delete_revisions", "commit_soon"])
+def test_commit_runs_early_at_batch_limit_or_on_request(tmp_path: Path, trigger: str) -> None:
     async def scenario(backend: Backend) -> None:
-        done = asyncio.Event()
-        backend.on_commit = done.set
+        committed = asyncio.Event()
+        backend.on_commit = committed.set
         for i in range(9):
             backend.put_revision(b"%017d" % i, b"")
         assert backend.pending_ops == 9
-        if how == "put":
+        if trigger == "put":
             backend.put("meta", b"a", b"")
-        elif how == "put_revision":
+        elif trigger == "put_revision":
             backend.put_revision(b"9" * 17, b"")
-        elif how == "delete_revisions":
+        elif trigger == "delete_revisions":
             backend.delete_revisions([b"1", b"2", b"3"])
         else:
             backend.commit_soon()
             backend.commit_soon()
-        await done.wait()
-        assert backend.commits == 1
+        await committed.wait()
+        assert backend.commit_count == 1
 
-    run(tmp_path, scenario, batch_interval=3600, batch_limit=10)
+    run_with_backend(tmp_path, scenario, batch_interval=3600, batch_limit=10)
 
 
-def test_what_the_hook_puts_is_in_the_same_commit(tmp_path: Path) -> None:
+def test_pre_commit_hook_writes_join_same_commit(tmp_path: Path) -> None:
     async def scenario(backend: Backend) -> None:
         index = 0
 
-        def hook() -> None:
+        def on_pre_commit() -> None:
             backend.put("meta", b"index", b"%d" % index)
 
-        backend.pre_commit = hook
+        backend.pre_commit = on_pre_commit
         for index in range(1, 4):
             backend.put("meta", b"data", b"%d" % index)
             await backend.commit()
@@ -179,83 +179,85 @@ def test_what_the_hook_puts_is_in_the_same_commit(tmp_path: Path) -> None:
                 assert view.get("meta", b"index") == view.get("meta", b"data")
         assert backend.pending_ops == 0
 
-    run(tmp_path, scenario)
+    run_with_backend(tmp_path, scenario)
 
 
-def test_closing_waits_for_the_commit_under_way(
+def test_close_waits_for_commit_in_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(backend: Backend) -> None:
-        gate = Gate(monkeypatch)
+        gate = CommitGate(monkeypatch)
         backend.put("meta", b"a", b"1")
-        waiting = asyncio.create_task(backend.commit())
+        first_commit = asyncio.create_task(backend.commit())
         await asyncio.to_thread(gate.entered.acquire)
         backend.put("meta", b"b", b"2")
-        waiting_longer = asyncio.create_task(backend.commit())
+        second_commit = asyncio.create_task(backend.commit())
         await asyncio.sleep(0)
-        gate.open.release(2)
+        gate.permits.release(2)
         backend.close()
-        await asyncio.gather(waiting, waiting_longer)
+        await asyncio.gather(first_commit, second_commit)
         with pytest.raises(BackendError, match="no background commits"):
             await backend.commit()
         with pytest.raises(BackendError, match="is closed"):
-            await backend.in_thread(lambda: None)
+            await backend.run_in_thread(lambda: None)
 
-    run(tmp_path, scenario)
+    run_with_backend(tmp_path, scenario)
     monkeypatch.undo()
-    assert content_on_disk(tmp_path) == {b"a": b"1", b"b": b"2"}
+    assert read_meta_bucket(tmp_path) == {b"a": b"1", b"b": b"2"}
 
 
-def test_the_end_of_work_that_nobody_waits_for_is_no_complaint(tmp_path: Path) -> None:
-    complaints: list[dict[str, Any]] = []
+def test_abandoned_job_failure_is_not_reported_to_event_loop(tmp_path: Path) -> None:
+    loop_errors: list[dict[str, Any]] = []
 
     async def scenario(backend: Backend) -> None:
-        asyncio.get_running_loop().set_exception_handler(lambda _, told: complaints.append(told))
+        asyncio.get_running_loop().set_exception_handler(
+            lambda _, context: loop_errors.append(context)
+        )
         ended = asyncio.Event()
 
-        async def work() -> None:
+        async def failing_job() -> None:
             await asyncio.sleep(0)
             ended.set()
             raise BackendError("the file is closed")
 
-        waiting = asyncio.create_task(backend.to_the_end(work()))
+        waiter = asyncio.create_task(backend.run_shielded(failing_job()))
         await asyncio.sleep(0)
-        waiting.cancel()
+        waiter.cancel()
         backend.close()
         await ended.wait()
         await asyncio.sleep(0)
 
-    run(tmp_path, scenario)
+    run_with_backend(tmp_path, scenario)
     gc.collect()
-    assert not complaints
+    assert not loop_errors
 
 
-class BrokenDisk:
+class FullDiskFault:
     """Makes commits fail as a full disk would."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        def fail(database: Database, batches: Batches) -> Sizes:
+        def failing_write(database: Database, batches: CommitBatches) -> DatabaseSizes:
             raise lmdb.DiskError("mdb_txn_commit: No space left on device", 28)
 
-        monkeypatch.setattr(Database, "write", fail)
+        monkeypatch.setattr(Database, "write", failing_write)
 
 
-def test_a_failed_commit_is_told_to_everybody_and_is_the_last(
+def test_failed_commit_fails_all_waiters_and_later_commits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(backend: Backend) -> None:
-        fatal: list[CommitError] = []
-        backend.on_fatal = fatal.append
+        fatal_errors: list[CommitError] = []
+        backend.on_fatal = fatal_errors.append
         backend.put("meta", b"a", b"1")
         await backend.commit()
-        BrokenDisk(monkeypatch)
+        FullDiskFault(monkeypatch)
         backend.put("meta", b"a", b"2")
-        waiting = [asyncio.create_task(backend.commit()) for _ in range(3)]
-        results = await asyncio.gather(*waiting, return_exceptions=True)
+        commits = [asyncio.create_task(backend.commit()) for _ in range(3)]
+        results = await asyncio.gather(*commits, return_exceptions=True)
         assert all(isinstance(result, CommitError) for result in results)
-        assert len(fatal) == 1
-        assert "No space left on device" in str(fatal[0])
-        assert str(tmp_path) in str(fatal[0])
+        assert len(fatal_errors) == 1
+        assert "No space left on device" in str(fatal_errors[0])
+        assert str(tmp_path) in str(fatal_errors[0])
         assert backend.get("meta", b"a") == b"2"
         monkeypatch.undo()
         backend.put("meta", b"a", b"3")
@@ -263,31 +265,31 @@ def test_a_failed_commit_is_told_to_everybody_and_is_the_last(
             await backend.commit()
         with pytest.raises(CommitError):
             backend.close()
-        assert len(fatal) == 1
+        assert len(fatal_errors) == 1
 
-    run(tmp_path, scenario)
-    assert content_on_disk(tmp_path) == {b"a": b"1"}
-
-
-SMALL_MAP = 256 << 10
+    run_with_backend(tmp_path, scenario)
+    assert read_meta_bucket(tmp_path) == {b"a": b"1"}
 
 
-def test_the_map_grows_while_closing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+SMALL_MAP_BYTES = 256 << 10
+
+
+def test_map_can_grow_during_close(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(backend: Backend) -> None:
-        gate = Gate(monkeypatch)
-        backend.put("meta", b"a", bytes(4 * SMALL_MAP))
+        gate = CommitGate(monkeypatch)
+        backend.put("meta", b"a", bytes(4 * SMALL_MAP_BYTES))
         commit = asyncio.create_task(backend.commit())
         await asyncio.to_thread(gate.entered.acquire)
-        gate.open.release(20)
+        gate.permits.release(20)
         backend.close()
         await commit
 
-    run(tmp_path, scenario, map_size=SMALL_MAP)
+    run_with_backend(tmp_path, scenario, map_size=SMALL_MAP_BYTES)
     monkeypatch.undo()
-    assert content_on_disk(tmp_path) == {b"a": bytes(4 * SMALL_MAP)}
+    assert read_meta_bucket(tmp_path) == {b"a": bytes(4 * SMALL_MAP_BYTES)}
 
 
-def test_a_view_is_lost_when_the_map_grows(tmp_path: Path) -> None:
+def test_map_growth_invalidates_views(tmp_path: Path) -> None:
     async def scenario(backend: Backend) -> None:
         for i in range(3):
             backend.put("meta", b"%d" % i, b"v")
@@ -295,42 +297,42 @@ def test_a_view_is_lost_when_the_map_grows(tmp_path: Path) -> None:
         view = backend.read_view()
         chunks = view.chunks("meta", 1)
         assert next(chunks) == [(b"0", b"v")]
-        backend.put("meta", b"big", bytes(4 * SMALL_MAP))
+        backend.put("meta", b"big", bytes(4 * SMALL_MAP_BYTES))
         await backend.commit()
-        with pytest.raises(ViewLostError):
+        with pytest.raises(ViewClosedError):
             next(chunks)
-        with pytest.raises(ViewLostError):
+        with pytest.raises(ViewClosedError):
             view.get("meta", b"0")
-        with pytest.raises(ViewLostError):
+        with pytest.raises(ViewClosedError):
             view.count("meta")
         view.close()
 
-    run(tmp_path, scenario, map_size=SMALL_MAP)
+    run_with_backend(tmp_path, scenario, map_size=SMALL_MAP_BYTES)
 
 
-def test_what_is_read_is_read_again_when_the_map_grows(tmp_path: Path) -> None:
+def test_read_is_retried_when_map_grows(tmp_path: Path) -> None:
     async def scenario(backend: Backend) -> None:
         loop, grown, counts = asyncio.get_running_loop(), threading.Event(), []
 
-        async def grow() -> None:
-            backend.put("meta", b"big", bytes(4 * SMALL_MAP))
+        async def grow_map() -> None:
+            backend.put("meta", b"big", bytes(4 * SMALL_MAP_BYTES))
             await backend.commit()
             grown.set()
 
-        def read(view: ReadView) -> int:
+        def count_items(view: ReadView) -> int:
             if not grown.is_set():
-                asyncio.run_coroutine_threadsafe(grow(), loop)
+                asyncio.run_coroutine_threadsafe(grow_map(), loop)
                 assert grown.wait(30)
             counts.append(view.count("meta"))
             return counts[-1]
 
-        assert await backend.read_committed(read) == 1
+        assert await backend.read_committed(count_items) == 1
         assert counts == [1]
 
-    run(tmp_path, scenario, map_size=SMALL_MAP)
+    run_with_backend(tmp_path, scenario, map_size=SMALL_MAP_BYTES)
 
 
-def test_reading_on_after_a_commit_is_an_error_and_not_a_crash(tmp_path: Path) -> None:
+def test_scan_resumed_after_commit_raises_instead_of_crashing(tmp_path: Path) -> None:
     async def scenario(backend: Backend) -> None:
         for i in range(3):
             backend.put("key", b"%d" % i, b"v")
@@ -342,66 +344,66 @@ def test_reading_on_after_a_commit_is_an_error_and_not_a_crash(tmp_path: Path) -
         with pytest.raises(BackendError, match="cannot read the database"):
             next(items)
 
-    run(tmp_path, scenario)
+    run_with_backend(tmp_path, scenario)
 
 
-def test_a_view_that_is_closed_during_a_read_is_closed_by_its_reader(tmp_path: Path) -> None:
+def test_view_close_is_deferred_until_read_finishes(tmp_path: Path) -> None:
     async def scenario(backend: Backend) -> None:
         backend.put("meta", b"a", b"1")
         await backend.commit()
         view = backend.read_view()
-        with view._reading() as txn:
+        with view._lock_transaction() as txn:
             view.close()
             assert txn.get(b"a", db=backend.database.dbs[Bucket.META])
-            assert backend.database.views == 1
-        assert backend.database.views == 0
+            assert backend.database.view_count == 1
+        assert backend.database.view_count == 0
         view.close()
-        view.lose()
+        view.force_close()
 
-    run(tmp_path, scenario)
+    run_with_backend(tmp_path, scenario)
 
 
-def test_sizes_are_those_of_the_last_commit(tmp_path: Path) -> None:
+def test_sizes_reflect_last_commit(tmp_path: Path) -> None:
     async def scenario(backend: Backend) -> None:
-        empty = backend.size()
-        assert backend.size_in_use() <= empty
+        empty_size = backend.size()
+        assert backend.size_in_use() <= empty_size
         for i in range(1000):
             backend.put("meta", b"%d" % i, bytes(1000))
-        assert backend.size() == empty
+        assert backend.size() == empty_size
         await backend.commit()
         assert backend.size() == (tmp_path / "kvorum.mdb").stat().st_size
-        full = backend.size_in_use()
-        assert 1_000_000 < full <= backend.size() < 2_000_000
+        full_size = backend.size_in_use()
+        assert 1_000_000 < full_size <= backend.size() < 2_000_000
         for i in range(1000):
             backend.delete("meta", b"%d" % i)
         await backend.commit()
-        assert backend.size() >= full
+        assert backend.size() >= full_size
         assert backend.size_in_use() < 100_000
         sizes = backend.size(), backend.size_in_use()
         backend.close()
-        again = Backend(tmp_path / "kvorum.mdb")
-        assert (again.size(), again.size_in_use()) == sizes
-        again.close()
+        reopened = Backend(tmp_path / "kvorum.mdb")
+        assert (reopened.size(), reopened.size_in_use()) == sizes
+        reopened.close()
 
-    run(tmp_path, scenario)
+    run_with_backend(tmp_path, scenario)
 
 
-def test_every_failpoint_of_a_commit_is_passed(tmp_path: Path) -> None:
+def test_commit_hits_all_its_failpoints(tmp_path: Path) -> None:
     async def scenario(backend: Backend) -> None:
         backend.put("meta", b"a", b"1")
         await backend.commit()
-        for name in COMMIT_POINTS:
-            assert failpoint.status(name)[1] == 1, name
+        for name in COMMIT_FAILPOINTS:
+            assert failpoint.get_failpoint_status(name)[1] == 1, name
 
     try:
-        for name in COMMIT_POINTS:
+        for name in COMMIT_FAILPOINTS:
             failpoint.enable(name, "return")
-        run(tmp_path, scenario)
+        run_with_backend(tmp_path, scenario)
     finally:
         failpoint.disable_all()
 
 
-_READER = """
+_READER_SCRIPT = """
 import sys
 from pathlib import Path
 from kvorum.member.backend.foreign import foreign_view
@@ -412,8 +414,8 @@ with foreign_view(Path(sys.argv[1]), int(sys.argv[2])) as view:
 """
 
 
-@pytest.mark.parametrize("end", ["asked", "killed"])
-def test_another_process_reads_beside(tmp_path: Path, end: str) -> None:
+@pytest.mark.parametrize("exit_mode", ["asked", "killed"])
+def test_other_process_can_read_concurrently(tmp_path: Path, exit_mode: str) -> None:
     """It sees one moment; when it is gone, however it went, its pages are free."""
 
     async def scenario(backend: Backend) -> None:
@@ -422,24 +424,24 @@ def test_another_process_reads_beside(tmp_path: Path, end: str) -> None:
         await backend.commit()
         arguments = (str(backend.path), str(backend.database.map_size))
         reader = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-c", _READER, *arguments),
+            *(sys.executable, "-c", _READER_SCRIPT, *arguments),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
         )
         assert reader.stdout is not None
         assert reader.stdin is not None
         assert await reader.stdout.readline() == b"3\n"
-        own = backend.database.env.readers().count("\n") - 1
+        reader_count = backend.database.env.readers().count("\n") - 1
         backend.put("meta", b"4", b"v")
         await backend.commit()
         reader.stdin.write(b"\n")
         assert await reader.stdout.readline() == b"3\n"
-        if end == "killed":
+        if exit_mode == "killed":
             reader.kill()
         else:
             reader.stdin.write(b"\n")
         await reader.wait()
-        backend.forget_dead_readers()
-        assert backend.database.env.readers().count("\n") - 1 == own - 1
+        backend.clear_stale_readers()
+        assert backend.database.env.readers().count("\n") - 1 == reader_count - 1
 
-    run(tmp_path, scenario)
+    run_with_backend(tmp_path, scenario)

@@ -14,15 +14,15 @@ import pytest
 from kvorum.common import failpoint
 from kvorum.member.backend import Backend, BackendError, Bucket, CommitError, DefragError, defrag
 from kvorum.member.backend.bulk import write_database
-from kvorum.member.backend.committer import Batches
-from kvorum.member.backend.database import Database, Sizes
-from kvorum.member.backend.defrag import Defrag
-from tests.harness.databases import content_on_disk, run
+from kvorum.member.backend.committer import CommitBatches
+from kvorum.member.backend.database import Database, DatabaseSizes
+from kvorum.member.backend.defrag import DefragJob
+from tests.harness.databases import read_meta_bucket, run_with_backend
 
 VALUE = bytes(3000)
 
 
-async def fill(backend: Backend, count: int = 300) -> dict[bytes, bytes]:
+async def fragment_database(backend: Backend, count: int = 300) -> dict[bytes, bytes]:
     """Leave every tenth key of `count`, so that most of the file is free."""
     for i in range(count):
         backend.put("meta", b"%d" % i, VALUE)
@@ -34,35 +34,35 @@ async def fill(backend: Backend, count: int = 300) -> dict[bytes, bytes]:
     return dict(backend.range("meta", b"", None))
 
 
-class Stage:
-    """Stops a thread at a method of `Defrag` until released."""
+class DefragBreakpoint:
+    """Stops a thread at a method of `DefragJob` until released."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
         self.reached = threading.Event()
-        self.go_on = threading.Event()
-        method = getattr(Defrag, name)
+        self.resume = threading.Event()
+        method = getattr(DefragJob, name)
 
-        def staged(job: Defrag, *args: Any) -> Any:
+        def paused_method(job: DefragJob, *args: Any) -> Any:
             self.reached.set()
-            assert self.go_on.wait(20)
+            assert self.resume.wait(20)
             return method(job, *args)
 
-        monkeypatch.setattr(Defrag, name, staged)
+        monkeypatch.setattr(DefragJob, name, paused_method)
 
 
-def files_in(path: Path) -> list[str]:
+def list_file_names(path: Path) -> list[str]:
     return sorted(file.name for file in path.iterdir())
 
 
-def test_the_file_gets_small_and_nothing_is_lost(tmp_path: Path) -> None:
+def test_defrag_shrinks_file_and_preserves_data(tmp_path: Path) -> None:
     async def scenario(backend: Backend) -> None:
-        expected = await fill(backend)
+        expected = await fragment_database(backend)
         before = backend.size()
-        told: list[int] = []
-        backend.on_commit = lambda: told.append(backend.size())
+        reported_sizes: list[int] = []
+        backend.on_commit = lambda: reported_sizes.append(backend.size())
         await backend.defrag()
         assert backend.size() == backend.size_in_use() < before / 5
-        assert told[-1] == backend.size()
+        assert reported_sizes[-1] == backend.size()
         assert (tmp_path / "kvorum.mdb").stat().st_size == backend.size()
         assert dict(backend.range("meta", b"", None)) == expected
         backend.put("meta", b"after", b"1")
@@ -70,22 +70,22 @@ def test_the_file_gets_small_and_nothing_is_lost(tmp_path: Path) -> None:
         await backend.defrag()
         assert backend.get("meta", b"after") == b"1"
 
-    run(tmp_path, scenario)
-    assert content_on_disk(tmp_path)[b"after"] == b"1"
-    assert files_in(tmp_path) == ["kvorum.mdb", "kvorum.mdb-lock"]
+    run_with_backend(tmp_path, scenario)
+    assert read_meta_bucket(tmp_path)[b"after"] == b"1"
+    assert list_file_names(tmp_path) == ["kvorum.mdb", "kvorum.mdb-lock"]
 
 
 @pytest.mark.parametrize("stage", ["make_copy", "catch_up", "install"])
-def test_reads_and_writes_go_on_at_every_stage(
+def test_reads_and_writes_continue_at_every_stage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stage: str
 ) -> None:
     async def scenario(backend: Backend) -> None:
-        expected = await fill(backend)
-        held = Stage(monkeypatch, stage)
-        defragging = asyncio.create_task(backend.defrag())
+        expected = await fragment_database(backend)
+        gate = DefragBreakpoint(monkeypatch, stage)
+        defrag_task = asyncio.create_task(backend.defrag())
         backend.put("meta", b"0", b"during")
         backend.delete("meta", b"10")
-        await asyncio.to_thread(held.reached.wait, 20)
+        await asyncio.to_thread(gate.reached.wait, 20)
         backend.put("meta", b"new", b"during")
         backend.delete("meta", b"20")
         expected |= {b"0": b"during", b"new": b"during"}
@@ -94,20 +94,20 @@ def test_reads_and_writes_go_on_at_every_stage(
         commit = asyncio.create_task(backend.commit())
         if stage == "make_copy":
             await commit
-        held.go_on.set()
-        await asyncio.gather(commit, defragging)
+        gate.resume.set()
+        await asyncio.gather(commit, defrag_task)
         assert dict(backend.range("meta", b"", None)) == expected
         with backend.read_view() as view:
             assert dict(view.items("meta")) == expected
 
-    run(tmp_path, scenario)
+    run_with_backend(tmp_path, scenario)
     monkeypatch.undo()
-    assert content_on_disk(tmp_path)[b"new"] == b"during"
+    assert read_meta_bucket(tmp_path)[b"new"] == b"during"
 
 
-def test_a_view_outlives_the_file_it_reads(tmp_path: Path) -> None:
+def test_open_view_survives_defrag(tmp_path: Path) -> None:
     async def scenario(backend: Backend) -> None:
-        expected = await fill(backend)
+        expected = await fragment_database(backend)
         old = backend.database
         with backend.read_view() as view:
             items = view.items("meta")
@@ -116,75 +116,77 @@ def test_a_view_outlives_the_file_it_reads(tmp_path: Path) -> None:
             backend.put("meta", b"0", b"later")
             await backend.commit()
             assert dict([first, *items]) == expected
-            assert old.views == 1
+            assert old.view_count == 1
             assert not old.closed.is_set()
-        assert old.views == 0
+        assert old.view_count == 0
         assert old.closed.wait(20), "closed with its last view"
 
-    run(tmp_path, scenario)
+    run_with_backend(tmp_path, scenario)
 
 
-def test_too_much_written_meanwhile_gives_up_cleanly(
+def test_defrag_aborts_cleanly_when_backlog_exceeds_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(backend: Backend) -> None:
-        expected = await fill(backend)
+        expected = await fragment_database(backend)
         before = backend.size()
-        monkeypatch.setattr(defrag, "BACKLOG_LIMIT", 10_000)
-        held = Stage(monkeypatch, "make_copy")
-        defragging = asyncio.create_task(backend.defrag())
-        await asyncio.to_thread(held.reached.wait, 20)
+        monkeypatch.setattr(defrag, "MAX_BACKLOG_BYTES", 10_000)
+        gate = DefragBreakpoint(monkeypatch, "make_copy")
+        defrag_task = asyncio.create_task(backend.defrag())
+        await asyncio.to_thread(gate.reached.wait, 20)
         for i in range(4):
             backend.put("meta", b"big%d" % i, VALUE)
             await backend.commit()
             expected[b"big%d" % i] = VALUE
-        held.go_on.set()
+        gate.resume.set()
         with pytest.raises(DefragError, match="too much was written"):
-            await defragging
+            await defrag_task
         assert backend.size() >= before
-        assert files_in(tmp_path) == ["kvorum.mdb", "kvorum.mdb-lock"]
+        assert list_file_names(tmp_path) == ["kvorum.mdb", "kvorum.mdb-lock"]
         monkeypatch.undo()
         await backend.defrag()
         assert dict(backend.range("meta", b"", None)) == expected
 
-    run(tmp_path, scenario)
+    run_with_backend(tmp_path, scenario)
 
 
 @pytest.mark.interpreted_only
-def test_writes_that_never_end_are_caught_up_with_in_rounds(
+def test_defrag_catches_up_with_continuous_writes_in_rounds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As long as more comes than may be written with commits held back, there is another round."""
 
     async def scenario(backend: Backend) -> None:
-        await fill(backend)
+        await fragment_database(backend)
         rounds = []
-        catch_up = Defrag.catch_up
+        catch_up = DefragJob.apply_backlog
         loop = asyncio.get_running_loop()
 
-        def busy(job: Defrag, backlog: Any) -> None:
+        def catch_up_under_load(job: DefragJob, backlog: Any) -> None:
             rounds.append(len(backlog))
             if len(rounds) < limit:
-                backend_write = asyncio.run_coroutine_threadsafe(write(len(rounds)), loop)
+                backend_write = asyncio.run_coroutine_threadsafe(
+                    write_and_commit(len(rounds)), loop
+                )
                 backend_write.result(20)
             catch_up(job, backlog)
 
-        async def write(number: int) -> None:
+        async def write_and_commit(number: int) -> None:
             backend.put("meta", b"round", b"%d" % number)
             await backend.commit()
 
-        monkeypatch.setattr(defrag, "SHORT_BACKLOG", 1)
-        monkeypatch.setattr("kvorum.member.backend.backend.SHORT_BACKLOG", 1)
-        monkeypatch.setattr(Defrag, "catch_up", busy)
-        held = Stage(monkeypatch, "make_copy")
+        monkeypatch.setattr(defrag, "FINAL_BACKLOG_BYTES", 1)
+        monkeypatch.setattr("kvorum.member.backend.backend.FINAL_BACKLOG_BYTES", 1)
+        monkeypatch.setattr(DefragJob, "apply_backlog", catch_up_under_load)
+        gate = DefragBreakpoint(monkeypatch, "make_copy")
 
         async def defrag_with_one_commit() -> None:
-            held.go_on.clear()
-            defragging = asyncio.create_task(backend.defrag())
-            await asyncio.to_thread(held.reached.wait, 20)
-            await write(0)
-            held.go_on.set()
-            await defragging
+            gate.resume.clear()
+            defrag_task = asyncio.create_task(backend.defrag())
+            await asyncio.to_thread(gate.reached.wait, 20)
+            await write_and_commit(0)
+            gate.resume.set()
+            await defrag_task
 
         limit = 4
         await defrag_with_one_commit()
@@ -195,85 +197,85 @@ def test_writes_that_never_end_are_caught_up_with_in_rounds(
         with pytest.raises(DefragError, match="writes arrived faster"):
             await defrag_with_one_commit()
 
-    run(tmp_path, scenario)
+    run_with_backend(tmp_path, scenario)
 
 
-def test_every_failpoint_is_passed(tmp_path: Path) -> None:
+def test_defrag_hits_all_its_failpoints(tmp_path: Path) -> None:
     async def scenario(backend: Backend) -> None:
         await backend.defrag()
-        assert failpoint.status("defragBeforeCopy")[1] == 1
-        assert failpoint.status("defragBeforeRename")[1] == 1
+        assert failpoint.get_failpoint_status("defragBeforeCopy")[1] == 1
+        assert failpoint.get_failpoint_status("defragBeforeRename")[1] == 1
 
     try:
         failpoint.enable("defragBeforeCopy", "return")
         failpoint.enable("defragBeforeRename", "return")
-        run(tmp_path, scenario)
+        run_with_backend(tmp_path, scenario)
     finally:
         failpoint.disable_all()
 
 
-def test_closing_right_after_the_rename_goes_on_with_the_copy(
+def test_close_right_after_rename_commits_to_new_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The loop has not heard yet that the copy is in place, and must not write to the old file."""
 
     async def scenario(backend: Backend) -> None:
-        await fill(backend)
-        renamed, go_on = threading.Event(), threading.Event()
-        install = Defrag.install
+        await fragment_database(backend)
+        renamed, resume = threading.Event(), threading.Event()
+        install = DefragJob.install_copy
 
-        def staged(job: Defrag) -> None:
+        def install_and_pause(job: DefragJob) -> None:
             install(job)
             renamed.set()
-            assert go_on.wait(20)
+            assert resume.wait(20)
 
-        monkeypatch.setattr(Defrag, "install", staged)
-        defragging = asyncio.create_task(backend.defrag())
+        monkeypatch.setattr(DefragJob, "install_copy", install_and_pause)
+        defrag_task = asyncio.create_task(backend.defrag())
         await asyncio.to_thread(renamed.wait, 20)
         backend.put("meta", b"last", b"1")
-        go_on.set()
+        resume.set()
         backend.close()
-        await defragging
+        await defrag_task
 
-    run(tmp_path, scenario)
+    run_with_backend(tmp_path, scenario)
     monkeypatch.undo()
-    assert content_on_disk(tmp_path)[b"last"] == b"1"
+    assert read_meta_bucket(tmp_path)[b"last"] == b"1"
     assert (tmp_path / "kvorum.mdb").stat().st_size < 300_000
 
 
-def test_a_rename_that_may_not_last_is_fatal(
+def test_directory_fsync_failure_after_rename_is_fatal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(backend: Backend) -> None:
-        expected = await fill(backend)
-        fatal: list[CommitError] = []
-        backend.on_fatal = fatal.append
+        expected = await fragment_database(backend)
+        fatal_errors: list[CommitError] = []
+        backend.on_fatal = fatal_errors.append
 
-        def broken(_: Path) -> None:
+        def failing_fsync(_: Path) -> None:
             raise OSError(5, "Input/output error")
 
-        monkeypatch.setattr(defrag, "fsync_directory", broken)
+        monkeypatch.setattr(defrag, "fsync_directory", failing_fsync)
         await backend.defrag()
-        assert "Input/output error" in str(fatal[0])
+        assert "Input/output error" in str(fatal_errors[0])
         assert dict(backend.range("meta", b"", None)) == expected
         with pytest.raises(CommitError):
             await backend.commit()
         with pytest.raises(CommitError):
             backend.close()
 
-    run(tmp_path, scenario)
+    run_with_backend(tmp_path, scenario)
 
 
-def test_a_rename_that_fails_changes_nothing(
+def test_failed_rename_leaves_database_usable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(backend: Backend) -> None:
-        expected = await fill(backend)
+        expected = await fragment_database(backend)
 
-        def broken(self: Path, target: Path) -> Path:
+        def failing_rename(self: Path, target: Path) -> Path:
             raise OSError(28, "No space left on device")
 
-        monkeypatch.setattr(Path, "rename", broken)
+        monkeypatch.setattr(Path, "rename", failing_rename)
         with pytest.raises(DefragError, match="No space left"):
             await backend.defrag()
         monkeypatch.undo()
@@ -281,94 +283,94 @@ def test_a_rename_that_fails_changes_nothing(
         await backend.commit()
         assert dict(backend.range("meta", b"", None)) == expected | {b"after": b"1"}
 
-    run(tmp_path, scenario)
+    run_with_backend(tmp_path, scenario)
 
 
-def test_leftovers_are_removed_at_the_start(tmp_path: Path) -> None:
+def test_leftover_files_are_removed_on_open(tmp_path: Path) -> None:
     for name in ("kvorum.mdb.defrag", "kvorum.mdb.defrag-lock"):
         (tmp_path / name).write_bytes(b"half a copy")
     Backend(tmp_path / "kvorum.mdb").close()
-    assert files_in(tmp_path) == ["kvorum.mdb", "kvorum.mdb-lock"]
+    assert list_file_names(tmp_path) == ["kvorum.mdb", "kvorum.mdb-lock"]
 
 
-def test_a_failed_commit_ends_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_commit_aborts_defrag(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(backend: Backend) -> None:
-        await fill(backend)
-        held = Stage(monkeypatch, "make_copy")
-        defragging = asyncio.create_task(backend.defrag())
-        await asyncio.to_thread(held.reached.wait, 20)
+        await fragment_database(backend)
+        gate = DefragBreakpoint(monkeypatch, "make_copy")
+        defrag_task = asyncio.create_task(backend.defrag())
+        await asyncio.to_thread(gate.reached.wait, 20)
         write = Database.write
 
-        def fail(database: Database, batches: Batches) -> Sizes:
+        def failing_write(database: Database, batches: CommitBatches) -> DatabaseSizes:
             if database is backend.database:
                 raise lmdb.DiskError("mdb_txn_commit: Input/output error", 5)
             return write(database, batches)
 
-        monkeypatch.setattr(Database, "write", fail)
+        monkeypatch.setattr(Database, "write", failing_write)
         backend.put("meta", b"a", b"1")
         with pytest.raises(CommitError):
             await backend.commit()
-        held.go_on.set()
+        gate.resume.set()
         with pytest.raises(CommitError):
-            await defragging
+            await defrag_task
         with pytest.raises(CommitError):
             backend.close()
 
-    run(tmp_path, scenario)
-    assert files_in(tmp_path) == ["kvorum.mdb", "kvorum.mdb-lock"]
+    run_with_backend(tmp_path, scenario)
+    assert list_file_names(tmp_path) == ["kvorum.mdb", "kvorum.mdb-lock"]
 
 
-def test_a_copy_that_cannot_be_written_changes_nothing(
+def test_failed_write_to_new_file_leaves_database_usable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(backend: Backend) -> None:
-        await fill(backend)
-        held = Stage(monkeypatch, "make_copy")
-        defragging = asyncio.create_task(backend.defrag())
-        await asyncio.to_thread(held.reached.wait, 20)
+        await fragment_database(backend)
+        gate = DefragBreakpoint(monkeypatch, "make_copy")
+        defrag_task = asyncio.create_task(backend.defrag())
+        await asyncio.to_thread(gate.reached.wait, 20)
         backend.put("meta", b"a", b"1")
         await backend.commit()
         write = Database.write
 
-        def fail(database: Database, batches: Batches) -> Sizes:
+        def failing_write(database: Database, batches: CommitBatches) -> DatabaseSizes:
             if database is not backend.database:
                 raise lmdb.DiskError("mdb_txn_commit: No space left on device", 28)
             return write(database, batches)
 
-        monkeypatch.setattr(Database, "write", fail)
-        held.go_on.set()
+        monkeypatch.setattr(Database, "write", failing_write)
+        gate.resume.set()
         with pytest.raises(DefragError, match="No space left on device"):
-            await defragging
+            await defrag_task
         backend.put("meta", b"a", b"2")
         await backend.commit()
 
-    run(tmp_path, scenario)
-    assert content_on_disk(tmp_path)[b"a"] == b"2"
-    assert files_in(tmp_path) == ["kvorum.mdb", "kvorum.mdb-lock"]
+    run_with_backend(tmp_path, scenario)
+    assert read_meta_bucket(tmp_path)[b"a"] == b"2"
+    assert list_file_names(tmp_path) == ["kvorum.mdb", "kvorum.mdb-lock"]
 
 
-def test_a_failed_write_counts_whichever_sync_is_told_of_it(
+def test_background_fsync_error_is_propagated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told = threading.Event()
+    sync_failed = threading.Event()
 
-    def fail(fd: int) -> None:
-        told.set()
+    def failing_fdatasync(fd: int) -> None:
+        sync_failed.set()
         raise OSError(5, "Input/output error")
 
-    monkeypatch.setattr(os, "fdatasync", fail)
+    monkeypatch.setattr(os, "fdatasync", failing_fdatasync)
     with (
         (tmp_path / "copy").open("wb") as file,
         pytest.raises(OSError, match="Input/output error"),
-        defrag.synced_meanwhile(file.fileno()),
+        defrag.fsync_in_background(file.fileno()),
     ):
-        assert told.wait(20)
+        assert sync_failed.wait(20)
 
 
-class TestReplace:
+class TestReplaceDatabase:
     """A received snapshot in the place of the database."""
 
-    def test_everything_is_replaced(self, tmp_path: Path) -> None:
+    def test_replace_discards_all_old_content(self, tmp_path: Path) -> None:
         batches = [
             (Bucket.KEY, [(b"%017d" % i, b"v" * 100) for i in range(3000)]),
             (Bucket.AUTH_USERS, [(b"u" * 600, b"user")]),
@@ -377,7 +379,7 @@ class TestReplace:
         received = tmp_path / "received"
 
         async def scenario(backend: Backend) -> None:
-            old = await fill(backend)
+            old = await fragment_database(backend)
             backend.put("meta", b"uncommitted", b"1")
             write_database(received, batches)
             with backend.read_view() as view:
@@ -389,11 +391,11 @@ class TestReplace:
             backend.put("meta", b"b", b"newer")
             await backend.commit()
 
-        run(tmp_path, scenario)
-        assert content_on_disk(tmp_path) == {b"a": b"new", b"b": b"newer"}
-        assert files_in(tmp_path) == ["kvorum.mdb", "kvorum.mdb-lock"]
+        run_with_backend(tmp_path, scenario)
+        assert read_meta_bucket(tmp_path) == {b"a": b"new", b"b": b"newer"}
+        assert list_file_names(tmp_path) == ["kvorum.mdb", "kvorum.mdb-lock"]
 
-    def test_what_was_read_before_is_read_anew(self, tmp_path: Path) -> None:
+    def test_replace_invalidates_record_cache(self, tmp_path: Path) -> None:
         """The leader's records may be others under the same revisions."""
         revs = [b"%017d" % i for i in range(100)]
         received = tmp_path / "received"
@@ -407,28 +409,30 @@ class TestReplace:
             await backend.replace(received)
             assert backend.get_revisions(revs) == [b"theirs"] * len(revs)
 
-        run(tmp_path, scenario)
+        run_with_backend(tmp_path, scenario)
 
-    def test_closing_in_the_middle(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_close_during_replace_keeps_new_database(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         async def scenario(backend: Backend) -> None:
-            await fill(backend)
+            await fragment_database(backend)
             write_database(tmp_path / "received", [(Bucket.META, [(b"a", b"new")])])
-            moving, go_on = threading.Event(), threading.Event()
+            rename_started, resume = threading.Event(), threading.Event()
             rename = Path.rename
 
-            def slow(self: Path, target: Path) -> Path:
-                moving.set()
-                assert go_on.wait(20)
+            def slow_rename(self: Path, target: Path) -> Path:
+                rename_started.set()
+                assert resume.wait(20)
                 return rename(self, target)
 
-            monkeypatch.setattr(Path, "rename", slow)
-            replacing = asyncio.create_task(backend.replace(tmp_path / "received"))
-            await asyncio.to_thread(moving.wait, 20)
-            threading.Timer(0.05, go_on.set).start()
+            monkeypatch.setattr(Path, "rename", slow_rename)
+            replace_task = asyncio.create_task(backend.replace(tmp_path / "received"))
+            await asyncio.to_thread(rename_started.wait, 20)
+            threading.Timer(0.05, resume.set).start()
             backend.close()
             with pytest.raises(BackendError, match="was closed while it was being replaced"):
-                await replacing
+                await replace_task
 
-        run(tmp_path, scenario)
+        run_with_backend(tmp_path, scenario)
         monkeypatch.undo()
-        assert content_on_disk(tmp_path) == {b"a": b"new"}
+        assert read_meta_bucket(tmp_path) == {b"a": b"new"}

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.member.backend.database import MAP_SIZE
+from kvorum.member.backend.database import INITIAL_MAP_BYTES
 
-LOCKS = """
+MLOCK_SCRIPT = """
 import sys
 from pathlib import Path
 from kvorum.member.backend.backend import Backend
@@ -24,7 +24,7 @@ with open("/proc/self/status") as status:
 backend.close()
 print(locked, later)
 """
-MAY_NOT = """
+UNPRIVILEGED_SCRIPT = """
 import os, resource
 from kvorum.member.backend.errors import OpenError
 from kvorum.member.backend.mapping import lock_memory
@@ -38,22 +38,22 @@ except OpenError as error:
 """
 
 
-def run(program: str, *args: object) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-c", program, *map(str, args)]
+def run_script(script: str, *args: object) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-c", script, *map(str, args)]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
 @pytest.mark.root
-def test_all_memory_is_locked_and_what_is_mapped_later(tmp_path: Path) -> None:
-    done = run(LOCKS, tmp_path / "db")
-    if "cannot lock memory" in done.stderr:
+def test_current_and_future_mappings_are_locked(tmp_path: Path) -> None:
+    result = run_script(MLOCK_SCRIPT, tmp_path / "db")
+    if "cannot lock memory" in result.stderr:
         pytest.skip("the tests may not lock memory")
-    locked, later = map(int, done.stdout.split())
+    locked, locked_after_open = map(int, result.stdout.split())
     assert locked > 1 << 20
-    assert later >= locked + MAP_SIZE
+    assert locked_after_open >= locked + INITIAL_MAP_BYTES
 
 
-def test_who_may_not_is_told_what_to_mend() -> None:
-    done = run(MAY_NOT)
-    assert "ulimit -l unlimited" in done.stdout, done.stderr
-    assert done.stdout.split()[-1] == str(1 << 20)
+def test_lock_failure_suggests_raising_ulimit() -> None:
+    result = run_script(UNPRIVILEGED_SCRIPT)
+    assert "ulimit -l unlimited" in result.stdout, result.stderr
+    assert result.stdout.split()[-1] == str(1 << 20)

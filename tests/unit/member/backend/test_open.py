@@ -12,12 +12,18 @@ from pathlib import Path
 import lmdb
 import pytest
 
-from kvorum.member.backend import Backend, BackendError, CorruptError, LockedError, OpenError
+from kvorum.member.backend import (
+    Backend,
+    BackendError,
+    CorruptDatabaseError,
+    DatabaseLockedError,
+    DatabaseOpenError,
+)
 from kvorum.member.backend import database as database_module
-from kvorum.member.backend.database import ENVIRONMENTS, MAX_READERS
-from kvorum.member.mvcc.revision import rev_key
+from kvorum.member.backend.database import ENV_OPEN_LOCK, MAX_READERS
+from kvorum.member.mvcc.revision import encode_rev_key
 
-FILL = """
+POPULATE_SCRIPT = """
 import sys
 from pathlib import Path
 from kvorum.member.backend import Backend
@@ -31,7 +37,7 @@ sys.stdin.readline()
 
 
 @pytest.fixture
-def filled(tmp_path: Path) -> Path:
+def db_path(tmp_path: Path) -> Path:
     path = tmp_path / "kvorum.mdb"
     backend = Backend(path)
     for i in range(2000):
@@ -40,20 +46,22 @@ def filled(tmp_path: Path) -> Path:
     return path
 
 
-def test_a_file_that_another_process_uses(tmp_path: Path) -> None:
+def test_file_in_use_by_other_process_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "kvorum.mdb"
-    other = subprocess.Popen(
-        [sys.executable, "-c", FILL, str(path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    process = subprocess.Popen(
+        [sys.executable, "-c", POPULATE_SCRIPT, str(path)],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
     )
     try:
-        assert other.stdout is not None
-        assert int(other.stdout.readline()) > 800_000
-        with pytest.raises(LockedError, match="in use by another process"):
+        assert process.stdout is not None
+        assert int(process.stdout.readline()) > 800_000
+        with pytest.raises(DatabaseLockedError, match="in use by another process"):
             Backend(path)
     finally:
-        other.kill()
-        other.wait()
-        for pipe in (other.stdin, other.stdout):
+        process.kill()
+        process.wait()
+        for pipe in (process.stdin, process.stdout):
             assert pipe is not None
             pipe.close()
     backend = Backend(path)
@@ -61,67 +69,67 @@ def test_a_file_that_another_process_uses(tmp_path: Path) -> None:
     backend.close()
 
 
-def test_a_file_that_is_replaced_between_opening_and_locking(
-    filled: Path, monkeypatch: pytest.MonkeyPatch
+def test_file_replaced_before_locking_is_reopened(
+    db_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its owner has just put a defragmented one in its place."""
-    other = filled.with_name("other")
-    other.write_bytes(filled.read_bytes())
-    inode = other.stat().st_ino
+    replacement = db_path.with_name("other")
+    replacement.write_bytes(db_path.read_bytes())
+    inode = replacement.stat().st_ino
     flock = fcntl.flock
 
-    def slow(fd: int, operation: int) -> None:
-        if other.exists():
-            other.rename(filled)
+    def replace_then_flock(fd: int, operation: int) -> None:
+        if replacement.exists():
+            replacement.rename(db_path)
         flock(fd, operation)
 
-    monkeypatch.setattr(fcntl, "flock", slow)
-    backend = Backend(filled)
+    monkeypatch.setattr(fcntl, "flock", replace_then_flock)
+    backend = Backend(db_path)
     assert os.fstat(backend.database._lock_fd).st_ino == inode
     backend.close()
 
 
-def test_a_file_that_this_process_uses(filled: Path) -> None:
-    backend = Backend(filled)
-    with pytest.raises(LockedError):
-        Backend(filled)
+def test_file_in_use_by_same_process_is_rejected(db_path: Path) -> None:
+    backend = Backend(db_path)
+    with pytest.raises(DatabaseLockedError):
+        Backend(db_path)
     backend.put("meta", b"a", b"still works")
     backend.close()
-    Backend(filled).close()
+    Backend(db_path).close()
 
 
-def test_a_file_of_another_version(filled: Path) -> None:
-    data = bytearray(filled.read_bytes())
+def test_unsupported_format_version_is_rejected(db_path: Path) -> None:
+    data = bytearray(db_path.read_bytes())
     page = os.sysconf("SC_PAGE_SIZE")
     for meta in (16, page + 16):
         data[meta + 4] = 77
-    filled.write_bytes(data)
-    with pytest.raises(CorruptError, match="data format v77 is not supported"):
-        Backend(filled)
+    db_path.write_bytes(data)
+    with pytest.raises(CorruptDatabaseError, match="data format v77 is not supported"):
+        Backend(db_path)
 
 
-def test_a_file_that_is_refused_is_closed_in_turn(
-    filled: Path, monkeypatch: pytest.MonkeyPatch
+def test_rejected_file_is_closed_under_environment_lock(
+    db_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """LMDB's binding must not open another file meanwhile."""
-    in_turn = []
+    lock_held = []
 
-    class Damaged:
+    class CorruptEnvironment:
         def stat(self) -> None:
             raise lmdb.CorruptedError
 
         def close(self) -> None:
-            in_turn.append(ENVIRONMENTS.locked())
+            lock_held.append(ENV_OPEN_LOCK.locked())
 
-    monkeypatch.setattr(database_module, "open_environment", lambda *_, **__: Damaged())
-    with pytest.raises(CorruptError):
-        Backend(filled)
-    assert in_turn == [True]
+    monkeypatch.setattr(database_module, "open_environment", lambda *_, **__: CorruptEnvironment())
+    with pytest.raises(CorruptDatabaseError):
+        Backend(db_path)
+    assert lock_held == [True]
 
 
-def test_a_file_that_was_cut_off_is_an_error_and_not_a_crash(filled: Path) -> None:
+def test_truncated_file_raises_instead_of_crashing(db_path: Path) -> None:
     """Reading the missing pages must not end the process: hence a process of its own."""
-    os.truncate(filled, filled.stat().st_size // 2)
+    os.truncate(db_path, db_path.stat().st_size // 2)
     script = """
 import sys
 from pathlib import Path
@@ -133,63 +141,63 @@ try:
 except (OpenError, lmdb.Error) as error:
     print("refused", error)
 """
-    done = subprocess.run(
-        [sys.executable, "-c", script, str(filled)], capture_output=True, text=True, check=False
+    result = subprocess.run(
+        [sys.executable, "-c", script, str(db_path)], capture_output=True, text=True, check=False
     )
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.startswith("refused")
+    assert result.returncode == 0, result.stderr
+    assert result.stdout.startswith("refused")
 
 
-def test_a_file_that_lacks_its_list_of_free_pages(tmp_path: Path) -> None:
+def test_file_with_truncated_free_list_is_rejected(tmp_path: Path) -> None:
     """All that it holds can be read, but the next commit would find it damaged."""
     path = tmp_path / "kvorum.mdb"
     backend = Backend(path)
-    revisions = [rev_key(number) for number in range(2000)]
+    revisions = [encode_rev_key(number) for number in range(2000)]
     for revision in revisions:
         backend.put_revision(revision, bytes(400))
     backend.commit_now()
     backend.delete_revisions(revisions[:1900])
     backend.close()
     os.truncate(path, path.stat().st_size - os.sysconf("SC_PAGE_SIZE"))
-    with pytest.raises(CorruptError, match="is truncated"):
+    with pytest.raises(CorruptDatabaseError, match="is truncated"):
         Backend(path)
 
 
 @pytest.mark.parametrize("synced", [True, False])
-def test_whether_it_is_synced_holds_for_its_successors(tmp_path: Path, synced: bool) -> None:
+def test_sync_setting_survives_defrag_and_replace(tmp_path: Path, synced: bool) -> None:
     async def scenario() -> list[bool]:
         loop = asyncio.get_running_loop()
         backend = Backend(tmp_path / "kvorum.mdb", loop=loop, synced=synced)
-        found = [backend.database]
+        databases = [backend.database]
         await backend.defrag()
-        found.append(backend.database)
+        databases.append(backend.database)
         Backend(tmp_path / "other.mdb").close()
         await backend.replace(tmp_path / "other.mdb")
-        found.append(backend.database)
-        assert len(set(found)) == 3
+        databases.append(backend.database)
+        assert len(set(databases)) == 3
         flags = backend.database.env.flags()
         backend.close()
-        return [*(database.synced for database in found), flags["sync"]]
+        return [*(database.synced for database in databases), flags["sync"]]
 
     assert asyncio.run(scenario()) == [synced] * 4
 
 
-def test_files_are_for_the_owner_alone(filled: Path) -> None:
-    assert [file.stat().st_mode & 0o777 for file in filled.parent.iterdir()] == [0o600, 0o600]
+def test_files_have_mode_0600(db_path: Path) -> None:
+    assert [file.stat().st_mode & 0o777 for file in db_path.parent.iterdir()] == [0o600, 0o600]
 
 
-def test_a_directory_that_may_not_be_written(
+def test_unwritable_directory_raises_open_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(*_: object) -> int:
+    def deny_open(*_: object) -> int:
         raise PermissionError(13, "Permission denied")
 
-    monkeypatch.setattr(os, "open", refuse)
-    with pytest.raises(OpenError, match=r"cannot open .*kvorum.mdb: Permission denied"):
+    monkeypatch.setattr(os, "open", deny_open)
+    with pytest.raises(DatabaseOpenError, match=r"cannot open .*kvorum.mdb: Permission denied"):
         Backend(tmp_path / "kvorum.mdb")
 
 
-def test_less_address_space_will_do(tmp_path: Path) -> None:
+def test_map_shrinks_to_fit_address_space_limit(tmp_path: Path) -> None:
     script = """
 import resource, sys
 from pathlib import Path
@@ -201,14 +209,14 @@ backend.put("meta", b"a", b"1")
 backend.close()
 """
     path = tmp_path / "kvorum.mdb"
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", script, str(path)], capture_output=True, text=True, check=False
     )
-    assert done.returncode == 0, done.stderr
-    assert database_module.MIN_MAP_SIZE <= int(done.stdout) <= 2 << 30
+    assert result.returncode == 0, result.stderr
+    assert database_module.MIN_MAP_BYTES <= int(result.stdout) <= 2 << 30
 
 
-def test_a_disk_that_is_full(tmp_path: Path) -> None:
+def test_commit_fails_cleanly_on_full_disk(tmp_path: Path) -> None:
     """The commit fails with a clear message, and what was committed before is still there."""
     script = """
 import resource, signal, sys
@@ -227,18 +235,18 @@ except CommitError as error:
     print(error)
 """
     path = tmp_path / "kvorum.mdb"
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", script, str(path)], capture_output=True, text=True, check=False
     )
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.startswith(f"cannot commit to the database {path}: mdb_txn_commit")
+    assert result.returncode == 0, result.stderr
+    assert result.stdout.startswith(f"cannot commit to the database {path}: mdb_txn_commit")
     backend = Backend(path)
     assert backend.range("meta", b"", None) == [(b"before", b"1")]
     backend.close()
 
 
-def test_too_many_views(filled: Path) -> None:
-    backend = Backend(filled)
+def test_number_of_read_views_is_limited(db_path: Path) -> None:
+    backend = Backend(db_path)
     views = [backend.read_view() for _ in range(MAX_READERS - 1)]
     with pytest.raises(BackendError, match="MDB_READERS_FULL"):
         backend.read_view()
@@ -246,7 +254,7 @@ def test_too_many_views(filled: Path) -> None:
         view.close()
         view.close()
     backend.read_view().close()
-    assert backend.database.views == 0
+    assert backend.database.view_count == 0
     backend.close()
     with pytest.raises(BackendError, match="closed"):
         backend.read_view()

@@ -4,26 +4,26 @@ import pytest
 
 from kvorum.common import errors
 from kvorum.common.types import MemberID
-from kvorum.member.membership import ClusterMember, FutureVersion, RaftCluster
-from tests.harness.buckets import DictBuckets
+from kvorum.member.membership import ClusterMember, RaftCluster, UnsupportedClusterVersionError
+from tests.harness.buckets import InMemoryBackend
 
 
-def member(number: int, **fields: object) -> ClusterMember:
+def make_member(number: int, **fields: object) -> ClusterMember:
     return ClusterMember(MemberID(number), (f"http://127.0.0.1:{number}",), **fields)  # type: ignore[arg-type]
 
 
 @pytest.fixture
-def buckets() -> DictBuckets:
-    return DictBuckets()
+def buckets() -> InMemoryBackend:
+    return InMemoryBackend()
 
 
 @pytest.fixture
-def cluster(buckets: DictBuckets) -> RaftCluster:
+def cluster(buckets: InMemoryBackend) -> RaftCluster:
     return RaftCluster(7, MemberID(1), buckets)
 
 
-def test_records_are_etcds_json(cluster: RaftCluster, buckets: DictBuckets) -> None:
-    cluster.add(member(0xAB))
+def test_member_records_match_etcd_json(cluster: RaftCluster, buckets: InMemoryBackend) -> None:
+    cluster.add(make_member(0xAB))
     assert buckets.data["members"] == {b"ab": b'{"id":171,"peerURLs":["http://127.0.0.1:171"]}'}
     cluster.set_attributes(MemberID(0xAB), "a<b>&\u2028", ["http://c"])
     assert buckets.data["members"][b"ab"] == (
@@ -32,43 +32,49 @@ def test_records_are_etcds_json(cluster: RaftCluster, buckets: DictBuckets) -> N
     )
 
 
-def test_a_restored_list_is_the_same(cluster: RaftCluster, buckets: DictBuckets) -> None:
-    cluster.add(member(1, name="one"))
-    cluster.add(member(2, is_learner=True))
-    cluster.add(member(3))
+def test_restore_loads_membership_and_versions(
+    cluster: RaftCluster, buckets: InMemoryBackend
+) -> None:
+    cluster.add(make_member(1, name="one"))
+    cluster.add(make_member(2, is_learner=True))
+    cluster.add(make_member(3))
     cluster.remove(MemberID(3))
     cluster.set_version("3.7.0")
     cluster.set_downgrade(True, "3.6.0")
-    again = RaftCluster(7, MemberID(1), buckets)
-    again.restore()
-    assert again.members == cluster.members
-    assert (again.removed, again.version, again.downgrade_target) == ({3}, "3.7.0", "3.6.0")
-    assert (again.voters(), again.learners()) == ([1], [2])
-    assert not again.is_learner()
+    restored = RaftCluster(7, MemberID(1), buckets)
+    restored.restore()
+    assert restored.members == cluster.members
+    assert (restored.removed, restored.version, restored.downgrade_target) == (
+        {3},
+        "3.7.0",
+        "3.6.0",
+    )
+    assert (restored.voters(), restored.learners()) == ([1], [2])
+    assert not restored.is_learner()
 
 
 @pytest.mark.parametrize(
-    ("candidate", "refusal"),
+    ("candidate", "error"),
     [
-        (member(1), errors.MemberExist),
-        (member(9), errors.MemberNotFound),
+        (make_member(1), errors.MemberExist),
+        (make_member(9), errors.MemberNotFound),
         (ClusterMember(MemberID(5), ("http://127.0.0.1:1",)), errors.PeerURLExist),
     ],
 )
-def test_what_may_not_be_added(
-    cluster: RaftCluster, candidate: ClusterMember, refusal: type[errors.EtcdError]
+def test_add_rejects_duplicate_or_removed_member(
+    cluster: RaftCluster, candidate: ClusterMember, error: type[errors.EtcdError]
 ) -> None:
-    cluster.add(member(1))
-    cluster.add(member(9))
+    cluster.add(make_member(1))
+    cluster.add(make_member(9))
     cluster.remove(MemberID(9))
-    with pytest.raises(refusal):
+    with pytest.raises(error):
         cluster.check_add(candidate)
 
 
-def test_the_last_voter_stays(cluster: RaftCluster) -> None:
+def test_last_voter_cannot_be_removed(cluster: RaftCluster) -> None:
     """Nothing could be decided without it, its removal from every start on included."""
-    for one in (member(1), member(2), member(3, is_learner=True)):
-        cluster.add(one)
+    for member in (make_member(1), make_member(2), make_member(3, is_learner=True)):
+        cluster.add(member)
     cluster.check_remove(MemberID(2))
     cluster.remove(MemberID(2))
     cluster.check_remove(MemberID(3))
@@ -76,8 +82,8 @@ def test_the_last_voter_stays(cluster: RaftCluster) -> None:
         cluster.check_remove(MemberID(1))
 
 
-def test_attributes_of_a_removed_member_are_passed_over(cluster: RaftCluster) -> None:
-    cluster.add(member(1))
+def test_attributes_of_removed_member_are_ignored(cluster: RaftCluster) -> None:
+    cluster.add(make_member(1))
     cluster.remove(MemberID(1))
     cluster.set_attributes(MemberID(1), "late", [])
     assert cluster.members == {}
@@ -86,22 +92,20 @@ def test_attributes_of_a_removed_member_are_passed_over(cluster: RaftCluster) ->
 
 
 @pytest.mark.parametrize("data", [b"[]", b"{}", b'{"id":"x"}'])
-def test_a_broken_record_is_refused(data: bytes) -> None:
+def test_malformed_member_record_is_rejected(data: bytes) -> None:
     with pytest.raises(ValueError, match="not a member record"):
         ClusterMember.from_json(data)
 
 
-def test_what_is_restored_replaces_what_was_known(
-    cluster: RaftCluster, buckets: DictBuckets
-) -> None:
+def test_restore_replaces_previous_state(cluster: RaftCluster, buckets: InMemoryBackend) -> None:
     """As it does when the leader has sent its database."""
-    cluster.add(member(1))
-    cluster.add(member(2))
+    cluster.add(make_member(1))
+    cluster.add(make_member(2))
     cluster.remove(MemberID(2))
     cluster.set_version("3.7.0")
     cluster.set_downgrade(True, "3.6.0")
-    other = DictBuckets()
-    other.put("members", b"3", member(3).to_json())
+    other = InMemoryBackend()
+    other.put("members", b"3", make_member(3).to_json())
     cluster._backend = other
     cluster.restore()
     assert (set(cluster.members), cluster.removed) == ({3}, set())
@@ -109,13 +113,13 @@ def test_what_is_restored_replaces_what_was_known(
 
 
 @pytest.mark.parametrize("version", ["3.8.0", "4.0.0", "3.7", "", "not_decided"])
-def test_a_version_that_this_member_does_not_know(
-    cluster: RaftCluster, buckets: DictBuckets, version: str
+def test_unsupported_cluster_version_is_rejected(
+    cluster: RaftCluster, buckets: InMemoryBackend, version: str
 ) -> None:
-    with pytest.raises(FutureVersion, match="supports only versions up to"):
+    with pytest.raises(UnsupportedClusterVersionError, match="supports only versions up to"):
         cluster.set_version(version)
     assert cluster.version == ""
     if version:
         buckets.put("cluster", b"clusterVersion", version.encode())
-        with pytest.raises(FutureVersion):
+        with pytest.raises(UnsupportedClusterVersionError):
             cluster.restore()

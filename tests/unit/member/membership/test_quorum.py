@@ -8,7 +8,7 @@ from kvorum.common.types import MemberID
 from kvorum.member.membership import ClusterMember, quorum
 
 
-def members(kinds: str) -> list[ClusterMember]:
+def make_members(kinds: str) -> list[ClusterMember]:
     """One member for each letter: S started, n not started, L a started learner, l one that is
     not."""
     return [
@@ -18,7 +18,7 @@ def members(kinds: str) -> list[ClusterMember]:
 
 
 @pytest.mark.parametrize(
-    ("kinds", "fine"),
+    ("kinds", "allowed"),
     [
         ("S", True),
         ("n", False),
@@ -33,12 +33,12 @@ def members(kinds: str) -> list[ClusterMember]:
         ("Sl", True),
     ],
 )
-def test_enough_started_to_add(kinds: str, fine: bool) -> None:
-    assert quorum.enough_started_to_add(members(kinds)) is fine
+def test_add_requires_quorum_of_started_members(kinds: str, allowed: bool) -> None:
+    assert quorum.has_started_quorum_after_add(make_members(kinds)) is allowed
 
 
 @pytest.mark.parametrize(
-    ("kinds", "leaving", "fine"),
+    ("kinds", "removed_id", "allowed"),
     [
         ("S", 1, False),
         ("SS", 1, True),
@@ -54,20 +54,24 @@ def test_enough_started_to_add(kinds: str, fine: bool) -> None:
         ("S", 9, True),
     ],
 )
-def test_enough_started_to_remove(kinds: str, leaving: int, fine: bool) -> None:
-    assert quorum.enough_started_to_remove(members(kinds), MemberID(leaving)) is fine
+def test_remove_requires_quorum_of_started_members(
+    kinds: str, removed_id: int, allowed: bool
+) -> None:
+    assert (
+        quorum.has_started_quorum_after_remove(make_members(kinds), MemberID(removed_id)) is allowed
+    )
 
 
 @pytest.mark.parametrize(
-    ("kinds", "fine"),
+    ("kinds", "allowed"),
     [("SL", True), ("nL", False), ("SnL", True), ("SnnL", False), ("SSnL", True), ("Sl", True)],
 )
-def test_enough_started_to_promote(kinds: str, fine: bool) -> None:
-    assert quorum.enough_started_to_promote(members(kinds)) is fine
+def test_promote_requires_quorum_of_started_members(kinds: str, allowed: bool) -> None:
+    assert quorum.has_started_quorum_after_promote(make_members(kinds)) is allowed
 
 
 @pytest.mark.parametrize(
-    ("kinds", "connected", "may_add", "may_remove"),
+    ("kinds", "connected", "can_add", "can_remove"),
     [
         ("S", {1}, True, False),
         ("S", set(), True, False),
@@ -82,6 +86,14 @@ def test_enough_started_to_promote(kinds: str, fine: bool) -> None:
         ("SSL", {1, 2}, True, True),
     ],
 )
-def test_healthy(kinds: str, connected: set[int], may_add: bool, may_remove: bool) -> None:
-    assert quorum.healthy_to_add(members(kinds), connected.__contains__) is may_add
-    assert quorum.healthy_to_remove(members(kinds), connected.__contains__) is may_remove
+def test_add_and_remove_require_enough_connected_members(
+    kinds: str, connected: set[int], can_add: bool, can_remove: bool
+) -> None:
+    assert (
+        quorum.has_connected_quorum_after_add(make_members(kinds), connected.__contains__)
+        is can_add
+    )
+    assert (
+        quorum.has_connected_quorum_after_remove(make_members(kinds), connected.__contains__)
+        is can_remove
+    )

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.member.membership.version import InvalidDowngrade, Version, decide, parse_version
+from kvorum.member.membership.version import (
+    InvalidDowngradeError,
+    Version,
+    decide_cluster_version,
+    parse_version,
+)
 
 
 @pytest.mark.parametrize(
@@ -24,16 +29,16 @@ from kvorum.member.membership.version import InvalidDowngrade, Version, decide, 
         ("9999999999.0.0", None),
     ],
 )
-def test_releases(text: str, version: tuple[int, int] | None) -> None:
+def test_parse_version_returns_major_and_minor(text: str, version: tuple[int, int] | None) -> None:
     assert parse_version(text) == version
 
 
-def v(text: str) -> Version | None:
+def to_version(text: str) -> Version | None:
     return parse_version(text + ".0") if text else None
 
 
 @pytest.mark.parametrize(
-    ("current", "servers", "target", "decided"),
+    ("current", "servers", "target", "expected"),
     [
         ("", ["3.7", "3.7"], "", "3.7"),
         ("", ["3.7", "3.5"], "", "3.5"),
@@ -52,13 +57,19 @@ def v(text: str) -> Version | None:
         ("3.6", ["3.7", "3.7"], "", "3.7"),
     ],
 )
-def test_decisions(current: str, servers: list[str], target: str, decided: str) -> None:
-    assert decide(v(current), [v(server) for server in servers], v(target)) == v(decided)
+def test_cluster_version_follows_lowest_member_or_downgrade_target(
+    current: str, servers: list[str], target: str, expected: str
+) -> None:
+    assert decide_cluster_version(
+        to_version(current), [to_version(server) for server in servers], to_version(target)
+    ) == to_version(expected)
 
 
 @pytest.mark.parametrize(
     ("current", "lowest", "target"), [("3.7", "3.7", "3.5"), ("3.7", "3.6", "3.6")]
 )
-def test_a_downgrade_that_leads_elsewhere(current: str, lowest: str, target: str) -> None:
-    with pytest.raises(InvalidDowngrade):
-        decide(v(current), [v("3.7"), v(lowest)], v(target))
+def test_invalid_downgrade_target_is_rejected(current: str, lowest: str, target: str) -> None:
+    with pytest.raises(InvalidDowngradeError):
+        decide_cluster_version(
+            to_version(current), [to_version("3.7"), to_version(lowest)], to_version(target)
+        )

@@ -14,53 +14,53 @@ from kvorum.common import errors
 from kvorum.common.types import LeaseID
 from kvorum.member.backend import Backend, derived
 from kvorum.member.mvcc import index, store
-from kvorum.member.mvcc.revision import before, is_tombstone, main_of
+from kvorum.member.mvcc.revision import is_tombstone, main_revision, rev_lower_bound
 from kvorum.member.mvcc.store import Store
-from tests.harness.compacting import carried_out, carry_out
-from tests.harness.loops import story
+from tests.harness.compacting import run_compaction, run_compaction_sync
+from tests.harness.loops import async_test
 
 NO_LEASE = LeaseID(0)
 
 
 @pytest.fixture(params=[1, 3])
-def small_slices(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store, "PAGE", request.param)
-    monkeypatch.setattr(index, "PAGE", request.param)
-    monkeypatch.setattr(derived, "CHUNK", request.param)
-    monkeypatch.setattr(derived, "PIECE", request.param)
+def small_batches(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store, "KEYS_PER_PAGE", request.param)
+    monkeypatch.setattr(index, "KEYS_PER_PAGE", request.param)
+    monkeypatch.setattr(derived, "READ_CHUNK_ROWS", request.param)
+    monkeypatch.setattr(derived, "WRITE_CHUNK_ROWS", request.param)
 
 
-class Log:
+class RecordHistory:
     """Every record ever written, from which any hash follows."""
 
     def __init__(self) -> None:
         self.records: list[tuple[bytes, bytes, bytes]] = []
 
-    def take(self, store: Store) -> None:
+    def collect_changes(self, store: Store) -> None:
         self.records += [(rev, key, record) for rev, key, record, _ in store.changes]
         store.changes.clear()
 
-    def newest(self, at: int) -> dict[bytes, bytes]:
-        """Each key's last revision at or before `at`."""
-        return {key: rev for rev, key, _ in self.records if rev < before(at + 1)}
+    def get_latest_revisions(self, at_rev: int) -> dict[bytes, bytes]:
+        """Each key's last revision at or before `at_rev`."""
+        return {key: rev for rev, key, _ in self.records if rev < rev_lower_bound(at_rev + 1)}
 
-    def hash(self, compact_rev: int, rev: int) -> int:
-        kept = {r for r in self.newest(rev).values() if not is_tombstone(r)}
-        assert kept, "an empty keep set has rules of its own"
+    def compute_hash(self, compact_rev: int, rev: int) -> int:
+        retained = {r for r in self.get_latest_revisions(rev).values() if not is_tombstone(r)}
+        assert retained, "an empty keep set has rules of its own"
         crc = google_crc32c.value(b"key")
         for r, _, record in self.records:
-            old = main_of(r) <= compact_rev
-            if r < before(rev + 1) and (r in kept or not old):
+            is_compacted = main_revision(r) <= compact_rev
+            if r < rev_lower_bound(rev + 1) and (r in retained or not is_compacted):
                 crc = google_crc32c.extend(crc, r + record)
         return int(crc)
 
 
-class Member:
+class ConcurrentWorkload:
     """A store with a writer, a compactor and several who ask for hashes."""
 
     def __init__(self, path: Path, rng: random.Random) -> None:
         self.rng = rng
-        self.log = Log()
+        self.history = RecordHistory()
         backend = Backend(path / "kvorum.mdb", loop=asyncio.get_running_loop(), batch_interval=0)
         self.store = Store(backend)
         self.store.put(b"stays", b"", NO_LEASE)
@@ -69,29 +69,29 @@ class Member:
         self.checked = 0
         self.progress = asyncio.Event()
 
-    def some_writes(self) -> None:
+    def write_random_batch(self) -> None:
         store, rng = self.store, self.rng
         for _ in range(rng.randint(1, 8)):
             key = rng.choice(self.keys)
             if rng.random() < 0.7:
                 store.put(key, b"%d" % rng.randint(0, 99), NO_LEASE)
             else:
-                txn = store.write()
+                txn = store.begin_write()
                 txn.delete_range(key, rng.choice([b"", key + b"\x00", b"3"]))
                 txn.end()
-        self.log.take(store)
+        self.history.collect_changes(store)
 
-    async def write(self) -> None:
+    async def run_writer(self) -> None:
         """In the middle of whatever the others do, which they do forty times and more."""
         for _ in range(40):
             for _ in range(5):
-                self.some_writes()
+                self.write_random_batch()
                 await asyncio.sleep(0)
             self.progress.clear()
             await self.progress.wait()
         self.writing = False
 
-    async def compact(self) -> None:
+    async def run_compactor(self) -> None:
         """Schedule up to three at a time, and run them in order."""
         store, rng = self.store, self.rng
         while self.writing:
@@ -101,19 +101,19 @@ class Member:
                 if low <= store.rev:
                     jobs.append((store.compact_rev, store.compact(rng.randint(low, store.rev))))
             for previous, job in jobs:
-                await carried_out(job, batch_limit=rng.choice([1, 10, 1000]), sleep=0)
+                await run_compaction(job, batch_limit=rng.choice([1, 10, 1000]), sleep=0)
                 store.compactions.popleft()
-                self.check_compaction(previous, job.rev)
+                self.check_compaction_hash(previous, job.rev)
                 self.progress.set()
             await asyncio.sleep(0)
 
-    def check_compaction(self, previous: int, rev: int) -> None:
+    def check_compaction_hash(self, previous: int, rev: int) -> None:
         for value in self.store.hashes:
             if value.rev == rev:
-                assert value == (self.log.hash(previous, rev), previous, rev)
+                assert value == (self.history.compute_hash(previous, rev), previous, rev)
                 self.checked += 1
 
-    async def ask_for_hashes(self) -> None:
+    async def run_hash_checker(self) -> None:
         store, rng = self.store, self.rng
         while self.writing:
             rev = rng.choice([0, store.rev, rng.randint(max(store.compact_rev, 2), store.rev)])
@@ -122,45 +122,51 @@ class Member:
             except errors.Compacted:
                 assert 0 < rev < store.compact_rev
                 continue
-            assert value.hash == self.log.hash(value.compact_rev, value.rev)
+            assert value.hash == self.history.compute_hash(value.compact_rev, value.rev)
             assert current >= value.rev >= value.compact_rev
             self.checked += 1
             self.progress.set()
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("small_slices")
+@pytest.mark.usefixtures("small_batches")
 @pytest.mark.parametrize("seed", range(2))
-@story
-async def test_hashes_are_right_while_writes_and_compactions_go_on(
-    tmp_path: Path, seed: int
-) -> None:
-    member = Member(tmp_path, random.Random(seed))
-    tasks = [member.write(), member.compact(), *(member.ask_for_hashes() for _ in range(3))]
+@async_test
+async def test_hashes_are_correct_during_writes_and_compactions(tmp_path: Path, seed: int) -> None:
+    workload = ConcurrentWorkload(tmp_path, random.Random(seed))
+    tasks = [
+        workload.run_writer(),
+        workload.run_compactor(),
+        *(workload.run_hash_checker() for _ in range(3)),
+    ]
     await asyncio.gather(*tasks)
-    assert member.checked > 10
-    check_what_is_left(member)
-    member.store.backend.close()
+    assert workload.checked > 10
+    check_retained_records(workload)
+    workload.store.backend.close()
 
 
-def check_what_is_left(member: Member) -> None:
+def check_retained_records(workload: ConcurrentWorkload) -> None:
     """The file has what must be kept and what is newer, and nothing else; the index likewise."""
-    store, log = member.store, member.log
-    at = store.compact_rev
-    newest = set(log.newest(at).values())
+    store, history = workload.store, workload.history
+    compact_rev = store.compact_rev
+    newest = set(history.get_latest_revisions(compact_rev).values())
     expected = [
         (rev, record)
-        for rev, _, record in log.records
-        if rev >= before(at + 1)
-        or (rev in newest and (not is_tombstone(rev) or main_of(rev) == at))
+        for rev, _, record in history.records
+        if rev >= rev_lower_bound(compact_rev + 1)
+        or (rev in newest and (not is_tombstone(rev) or main_revision(rev) == compact_rev))
     ]
     assert list(store.backend.scan("key")) == expected
-    live = {key: rev for key, rev in log.newest(store.rev).items() if not is_tombstone(rev)}
+    live = {
+        key: rev
+        for key, rev in history.get_latest_revisions(store.rev).items()
+        if not is_tombstone(rev)
+    }
     assert store.index.range(b"\x00", b"\x00") == [rev for _, rev in sorted(live.items())]
 
 
 @pytest.fixture
-def many_revisions(tmp_path: Path) -> Iterator[Store]:
+def hot_key_store(tmp_path: Path) -> Iterator[Store]:
     store = Store(Backend(tmp_path / "kvorum.mdb"))
     for i in range(50):
         store.put(b"hot", b"%d" % i, NO_LEASE)
@@ -168,11 +174,11 @@ def many_revisions(tmp_path: Path) -> Iterator[Store]:
     store.backend.close()
 
 
-def test_a_key_with_many_revisions(many_revisions: Store) -> None:
-    store = many_revisions
+def test_compaction_of_hot_key_keeps_later_revisions(hot_key_store: Store) -> None:
+    store = hot_key_store
     values = {rev: store.kv_at(b"hot", rev) for rev in range(41, 52)}
     job = store.compact(41)
-    carry_out(job)
+    run_compaction_sync(job)
     assert job.deleted == 39
     assert store.range_kvs(b"hot", b"", rev=41).kvs == [values[41]]
     assert {rev: store.kv_at(b"hot", rev) for rev in values} == values
@@ -180,48 +186,48 @@ def test_a_key_with_many_revisions(many_revisions: Store) -> None:
 
 
 @pytest.mark.interpreted_only
-@story
-async def test_a_hash_of_before_a_compaction(
+@async_test
+async def test_hash_reflects_compaction_started_during_its_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The next compaction begins while the hash waits for its commit."""
     store = Store(Backend(tmp_path / "kvorum.mdb", loop=asyncio.get_running_loop()))
-    log = Log()
+    history = RecordHistory()
     for value in (b"old", b"new", b"newer"):
         for i in range(7):
             store.put(b"%d" % i, value, NO_LEASE)
-    log.take(store)
-    await carried_out(store.compact(9), sleep=0)
+    history.collect_changes(store)
+    await run_compaction(store.compact(9), sleep=0)
     store.hashes.clear()
-    real, jobs = store.backend.commit, []
+    real_commit, jobs = store.backend.commit, []
 
-    async def compact_first() -> None:
+    async def compact_then_commit() -> None:
         if not jobs:
             jobs.append(store.compact(11))
-            await carried_out(jobs[0], sleep=0)
-        await real()
+            await run_compaction(jobs[0], sleep=0)
+        await real_commit()
 
-    monkeypatch.setattr(store.backend, "commit", compact_first)
-    found, _ = await store.hash_kv(12)
+    monkeypatch.setattr(store.backend, "commit", compact_then_commit)
+    actual, _ = await store.hash_kv(12)
     assert jobs
-    assert found == (log.hash(11, 12), 11, 12)
+    assert actual == (history.compute_hash(11, 12), 11, 12)
     store.backend.close()
 
 
 @pytest.mark.parametrize("emptied", [False, True])
-@story
-async def test_a_hash_does_not_tell_how_far_a_compaction_is(tmp_path: Path, emptied: bool) -> None:
+@async_test
+async def test_hash_is_independent_of_compaction_progress(tmp_path: Path, emptied: bool) -> None:
     store = Store(Backend(tmp_path / "kvorum.mdb", loop=asyncio.get_running_loop()))
     for i in range(9):
         store.put(b"%d" % (i % 3), b"v", NO_LEASE)
     if emptied:
-        txn = store.write()
+        txn = store.begin_write()
         txn.delete_range(b"\0", b"\0")
         txn.end()
     job = store.compact(6)
-    before_it, _ = await store.hash_kv()
-    await carried_out(job, sleep=0)
+    hash_before, _ = await store.hash_kv()
+    await run_compaction(job, sleep=0)
     assert job.deleted
-    after_it, _ = await store.hash_kv()
-    assert before_it == after_it
+    hash_after, _ = await store.hash_kv()
+    assert hash_before == hash_after
     store.backend.close()

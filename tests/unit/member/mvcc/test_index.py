@@ -13,31 +13,36 @@ import pytest
 from kvorum.common.types import LeaseID
 from kvorum.member.backend import Backend, derived
 from kvorum.member.mvcc import index, keyindex, stored
-from kvorum.member.mvcc.reading import Change
-from kvorum.member.mvcc.revision import before, is_tombstone, rev_key, tombstone_key
+from kvorum.member.mvcc.reading import KeyChange
+from kvorum.member.mvcc.revision import (
+    encode_rev_key,
+    encode_tombstone_key,
+    is_tombstone,
+    rev_lower_bound,
+)
 from kvorum.member.mvcc.store import Store
-from tests.harness.compacting import carry_out, forget_now
-from tests.harness.leases import Attached
-from tests.harness.seeds import for_seeds
+from tests.harness.compacting import prune_index_sync, run_compaction_sync
+from tests.harness.leases import FakeLessor
+from tests.harness.seeds import parametrize_seeds
 
 NO_LEASE: Final = LeaseID(0)
-LONG: Final = b"long" * 130
+LONG_PREFIX: Final = b"long" * 130
 KEYS: Final = [
     b"",
     b"\x00",
     b"\x00\x00",
     *(b"%d" % number for number in range(60)),
     *(b"a" * length for length in (1, 2, 509, 510, 511, 512, 513, 5000)),
-    *(LONG + b"%d" % number for number in range(5)),
+    *(LONG_PREFIX + b"%d" % number for number in range(5)),
     b"\xff" * 511,
     b"\xff" * 600,
     b"\xff\xff",
 ]
-ALL: Final = (b"", b"\x00")
+FULL_RANGE: Final = (b"", b"\x00")
 
 
 @pytest.fixture(autouse=True)
-def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     for module, name, value in (
         (index, "PAGE", 3),
         (stored, "MOST", 6),
@@ -53,67 +58,71 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, name, value)
 
 
-class Written:
+class ChangeHistory:
     """Every change there ever was, from which every answer follows."""
 
     def __init__(self) -> None:
-        self.changes: list[Change] = []
+        self.changes: list[KeyChange] = []
 
-    def pairs(self, key: bytes, end: bytes, at: int) -> list[bytes]:
-        """The revisions of a range at revision `at`, by key."""
+    def get_revisions(self, key: bytes, end: bytes, at_rev: int) -> list[bytes]:
+        """The revisions of a range at revision `at_rev`, by key."""
         newest: dict[bytes, bytes] = {}
-        for rev, name, _, _ in self.changes:
-            inside = name >= key and (end == b"\x00" or name < end) if end else name == key
-            if inside and rev < before(at + 1):
-                newest[name] = rev
+        for rev, changed_key, _, _ in self.changes:
+            inside = (
+                changed_key >= key and (end == b"\x00" or changed_key < end)
+                if end
+                else changed_key == key
+            )
+            if inside and rev < rev_lower_bound(at_rev + 1):
+                newest[changed_key] = rev
         return [rev for _, rev in sorted(newest.items()) if not is_tombstone(rev)]
 
 
-class Desk:
+class IndexModelChecker:
     """A store that is changed, written, started and compacted at random."""
 
     def __init__(self, path: Path, seed: int) -> None:
         self.path = path / "kvorum.mdb"
         self.rng = random.Random(seed)
-        self.written = Written()
+        self.history = ChangeHistory()
         self.keys = self.rng.sample(KEYS, self.rng.choice([5, 30, len(KEYS)]))
         self.leases: dict[bytes, int] = {}
-        self.open()
+        self.open_store()
 
-    def open(self) -> None:
-        self.attached = Attached(7)
+    def open_store(self) -> None:
+        self.attached = FakeLessor(7)
         self.store = Store(Backend(self.path), self.attached)
         self.store.restore()
 
-    def range(self) -> tuple[bytes, bytes]:
+    def pick_range(self) -> tuple[bytes, bytes]:
         key, end = self.rng.choice(KEYS[1:]), self.rng.choice([b"", b"\x00", *KEYS, *KEYS])
-        return self.rng.choice([(key, end), (min(key, end or key), max(key, end)), ALL])
+        return self.rng.choice([(key, end), (min(key, end or key), max(key, end)), FULL_RANGE])
 
-    def change(self) -> None:
+    def apply_random_txn(self) -> None:
         store, rng = self.store, self.rng
-        txn = store.write()
+        txn = store.begin_write()
         for key in rng.sample(self.keys, rng.randint(1, 3)):
             if rng.random() < 0.7:
                 txn.put(key, b"", LeaseID(rng.choice([0, 0, 7])))
             else:
                 txn.delete_range(key, b"")
         if rng.random() < 0.1:
-            txn.delete_range(*self.range())
+            txn.delete_range(*self.pick_range())
         txn.end()
         changes = store.take_changes()
-        self.written.changes += changes
+        self.history.changes += changes
         for rev, key, record, _ in changes:
             self.leases.pop(key, None)
             if not is_tombstone(rev) and record.endswith(b"\x30\x07"):
                 self.leases[key] = 7
 
-    def write(self) -> None:
+    def flush_index(self) -> None:
         self.store.backend.commit_now()
-        self.store.indexer.write_now()
+        self.store.index_manager.flush_blocking()
 
-    def start(self) -> None:
+    def restart(self) -> None:
         self.store.backend.close()
-        self.open()
+        self.open_store()
 
     def compact(self) -> None:
         store = self.store
@@ -122,104 +131,114 @@ class Desk:
             job = store.compact(rev)
             store.compactions.clear()
             store.backend.commit_now()
-            carry_out(job)
+            run_compaction_sync(job)
             store.backend.commit_now()
-            if store.index.stored and self.rng.random() < 0.7:  # else the member ended before
-                forget_now(store, rev)
+            if store.index.disk and self.rng.random() < 0.7:  # else the member ended before
+                prune_index_sync(store, rev)
 
-    def check(self) -> None:
+    def check_queries(self) -> None:
         store, rng = self.store, self.rng
-        now = store.rev
-        at = rng.randint(max(store.compact_rev, 1), now)
-        for key, end in (self.range(), ALL):
-            self.check_present(key, end, self.written.pairs(key, end, now))
-            past = self.written.pairs(key, end, at)
+        current_rev = store.rev
+        at_rev = rng.randint(max(store.compact_rev, 1), current_rev)
+        for key, end in (self.pick_range(), FULL_RANGE):
+            self.check_current_revision(key, end, self.history.get_revisions(key, end, current_rev))
+            expected = self.history.get_revisions(key, end, at_rev)
             limit = rng.randint(0, 4)
-            assert store.index.range_at(key, end, at, limit) == (past[:limit] if limit else past)
-            assert store.index.count_at(key, end, at) == len(past)
-            slices = store.index.slices(key, end, before(at + 1), rng.randint(1, 9))
-            assert [rev for some in slices for rev in some] == past
-            assert store.index.live_at(key, at) == next(
-                iter(self.written.pairs(key, b"", at)), None
+            assert store.index.range_at(key, end, at_rev, limit) == (
+                expected[:limit] if limit else expected
             )
-        assert self.attached.of == self.leases
+            assert store.index.count_at(key, end, at_rev) == len(expected)
+            batches = store.index.iter_revision_batches(
+                key, end, rev_lower_bound(at_rev + 1), rng.randint(1, 9)
+            )
+            assert [rev for batch in batches for rev in batch] == expected
+            assert store.index.revision_at(key, at_rev) == next(
+                iter(self.history.get_revisions(key, b"", at_rev)), None
+            )
+        assert self.attached.lease_by_key == self.leases
 
-    def check_present(self, key: bytes, end: bytes, revs: list[bytes]) -> None:
-        found, limit = self.store.index, self.rng.randint(1, 9)
-        assert found.range(key, end) == revs
-        assert found.range(key, end, limit) == revs[:limit]
-        assert found.last(key, end, limit) == revs[::-1][:limit]
-        assert found.count(key, end) == len(revs) <= found.width(key, end)
-        assert found.live(key) == next(iter(self.written.pairs(key, b"", self.store.rev)), None)
-        if (key, end) == ALL:
-            assert len(found) == len(revs)
+    def check_current_revision(self, key: bytes, end: bytes, revs: list[bytes]) -> None:
+        key_index, limit = self.store.index, self.rng.randint(1, 9)
+        assert key_index.range(key, end) == revs
+        assert key_index.range(key, end, limit) == revs[:limit]
+        assert key_index.range_descending(key, end, limit) == revs[::-1][:limit]
+        assert key_index.count(key, end) == len(revs) <= key_index.estimate_keys_to_scan(key, end)
+        assert key_index.current_revision(key) == next(
+            iter(self.history.get_revisions(key, b"", self.store.rev)), None
+        )
+        if (key, end) == FULL_RANGE:
+            assert len(key_index) == len(revs)
 
 
 @pytest.mark.interpreted_only
-@for_seeds(6)
-def test_the_index_says_what_was_written(tmp_path: Path, seed: int) -> None:
-    desk = Desk(tmp_path, seed)
-    steps: list[Callable[[], None]] = [desk.change] * 12 + [desk.write, desk.start, desk.compact]
+@parametrize_seeds(6)
+def test_index_matches_write_history(tmp_path: Path, seed: int) -> None:
+    checker = IndexModelChecker(tmp_path, seed)
+    steps: list[Callable[[], None]] = [checker.apply_random_txn] * 12 + [
+        checker.flush_index,
+        checker.restart,
+        checker.compact,
+    ]
     for _ in range(120):
-        desk.rng.choice(steps)()
-        desk.check()
-    desk.store.backend.close()
+        checker.rng.choice(steps)()
+        checker.check_queries()
+    checker.store.backend.close()
 
 
 @pytest.mark.interpreted_only
-@for_seeds(6)
-def test_a_prepared_delete_sees_all_later_changes(tmp_path: Path, seed: int) -> None:
-    desk = Desk(tmp_path, seed)
-    store, rng = desk.store, desk.rng
+@parametrize_seeds(6)
+def test_prepared_delete_sees_later_changes(tmp_path: Path, seed: int) -> None:
+    checker = IndexModelChecker(tmp_path, seed)
+    store, rng = checker.store, checker.rng
     for _ in range(20):
-        key, end = desk.range()
+        key, end = checker.pick_range()
         end = end or b"\0"
         for _ in range(30):
-            rng.choice([desk.change] * 30 + [desk.write, desk.compact])()
+            rng.choice([checker.apply_random_txn] * 30 + [checker.flush_index, checker.compact])()
             if rng.random() < 0.5:
                 store.index.prepare_delete(key, end)
-        expected = desk.written.pairs(key, end, store.rev)
-        txn = store.write()
+        expected = checker.history.get_revisions(key, end, store.rev)
+        txn = store.begin_write()
         txn.delete_range(key, end)
         txn.end()
         assert [previous for *_, previous in store.changes] == expected
-        desk.change()
-        desk.check()
+        checker.apply_random_txn()
+        checker.check_queries()
     store.backend.close()
 
 
-def test_one_large_delete_is_no_backlog() -> None:
-    keys = index.LayeredIndex()
+def test_single_large_delete_does_not_count_as_backlog() -> None:
+    key_index = index.LayeredIndex()
     for main in range(2, 102):
-        keys.put(b"%d" % main, rev_key(main), main, 0)
-    keys.freeze()
-    keys.delete(b"1", b"9", 102, 0)
-    assert keys.backlog == 0
-    deleted = keys.delete(*ALL, 103, 0)
-    assert keys.backlog == 2 * len(deleted) > 0
+        key_index.put(b"%d" % main, encode_rev_key(main), main, 0)
+    key_index.freeze_memtable()
+    key_index.delete(b"1", b"9", 102, 0)
+    assert key_index.flush_backlog == 0
+    deleted = key_index.delete(*FULL_RANGE, 103, 0)
+    assert key_index.flush_backlog == 2 * len(deleted) > 0
 
 
-def test_any_revision_of_a_key_with_many_is_found_in_a_few_steps() -> None:
+def test_old_revision_of_hot_key_is_found_in_few_steps() -> None:
     count = 5000
     older: dict[bytes, bytes] = {}
-    newest: bytes = rev_key(1)
+    newest: bytes = encode_rev_key(1)
     for main in range(2, count):
-        rev = tombstone_key(main) if main % 7 == 0 else rev_key(main)
+        rev = encode_tombstone_key(main) if main % 7 == 0 else encode_rev_key(main)
         older[rev] = newest
         if main % 7 == 0:
-            newest = keyindex.after_delete(newest, rev)
+            newest = keyindex.entry_after_delete(newest, rev)
         else:
-            newest, _, _ = keyindex.after_put(newest, rev, main, keyindex.PUT)
+            newest, _, _ = keyindex.entry_after_put(newest, rev, main, keyindex.KIND_PUT)
     steps = 0
 
-    def counted(rev: bytes) -> bytes | None:
+    def counting_lookup(rev: bytes) -> bytes | None:
         nonlocal steps
         steps += 1
         return older.get(rev)
 
-    for at in range(1, count - 1, 13):
+    for at_rev in range(1, count - 1, 13):
         steps = 0
-        found = keyindex.as_of(newest, before(at + 1), counted)
-        assert found == (None if at % 7 == 0 else rev_key(at))
+        actual = keyindex.revision_as_of(newest, rev_lower_bound(at_rev + 1), counting_lookup)
+        assert actual == (None if at_rev % 7 == 0 else encode_rev_key(at_rev))
         assert steps <= 8 * 5
     assert len(newest) < 200

@@ -15,470 +15,486 @@ from typing import Any, Final
 import pytest
 
 from kvorum.common import helpers
-from kvorum.common.types import Item, LeaseID, RevKey
-from kvorum.member.backend import Aside, Backend, BackendError, DamagedFile, database, derived
+from kvorum.common.types import KeyValuePair, LeaseID, RevKey
+from kvorum.member.backend import (
+    Backend,
+    BackendError,
+    CorruptIndexFileError,
+    IndexSubprocess,
+    database,
+    derived,
+)
 from kvorum.member.mvcc import indexer, stored
 from kvorum.member.mvcc.index import LayeredIndex
-from kvorum.member.mvcc.revision import rev_key
+from kvorum.member.mvcc.revision import encode_rev_key
 from kvorum.member.mvcc.store import Store
-from kvorum.member.mvcc.writer import IndexWriter
-from tests.harness.compacting import carried_out, carry_out
-from tests.harness.leases import Attached
-from tests.harness.seeds import for_seeds
+from kvorum.member.mvcc.writer import SubprocessIndexWriter
+from tests.harness.compacting import run_compaction, run_compaction_sync
+from tests.harness.leases import FakeLessor
+from tests.harness.seeds import parametrize_seeds
 
 NO_LEASE: Final = LeaseID(0)
-ALL: Final = (b"\x00", b"\x00")
+FULL_RANGE: Final = (b"\x00", b"\x00")
 KEYS: Final = [*(b"%03d" % number for number in range(200)), b"long" * 200, b"long" * 201]
 
 
-def opened(folder: Path) -> Store:
-    store = Store(Backend(folder / "kvorum.mdb"), Attached(5))
+def open_store(data_dir: Path) -> Store:
+    store = Store(Backend(data_dir / "kvorum.mdb"), FakeLessor(5))
     store.restore()
     return store
 
 
-def change(store: Store, rng: random.Random, times: int) -> None:
-    for _ in range(times):
+def apply_random_writes(store: Store, rng: random.Random, count: int) -> None:
+    for _ in range(count):
         key = rng.choice(KEYS)
         if rng.random() < 0.8:
             store.put(key, b"%d" % rng.randrange(99), LeaseID(rng.choice([0, 5])))
         else:
-            txn = store.write()
+            txn = store.begin_write()
             txn.delete_range(key, b"")
             txn.end()
     store.changes.clear()
 
 
-def write(store: Store) -> None:
+def flush_index(store: Store) -> None:
     store.backend.commit_now()
-    store.indexer.write_now()
+    store.index_manager.flush_blocking()
 
 
-def picture(store: Store) -> list[object]:
+def dump_index(store: Store) -> list[object]:
     """All that the index tells, at all revisions that can be read."""
     index = store.index
-    assert isinstance(store.leases, Attached)
+    assert isinstance(store.leases, FakeLessor)
     revs = range(max(store.compact_rev, 1), store.rev + 1)
     return [
         store.rev,
-        store.leases.of,
-        index.range(*ALL),
-        index.count(*ALL),
-        *(index.range_at(*ALL, rev) for rev in revs),
+        store.leases.lease_by_key,
+        index.range(*FULL_RANGE),
+        index.count(*FULL_RANGE),
+        *(index.range_at(*FULL_RANGE, rev) for rev in revs),
     ]
 
 
-def check(folder: Path) -> None:
+def check_recovery(data_dir: Path) -> None:
     """Start with the file as it is, and compare with a start that has none; then go on."""
-    bare = folder / "bare"
-    bare.mkdir()
-    shutil.copy(folder / "kvorum.mdb", bare)
-    store = opened(bare)
-    expected = picture(store)
+    rebuild_dir = data_dir / "bare"
+    rebuild_dir.mkdir()
+    shutil.copy(data_dir / "kvorum.mdb", rebuild_dir)
+    store = open_store(rebuild_dir)
+    expected = dump_index(store)
     store.backend.close()
-    store = opened(folder)
-    assert picture(store) == expected
-    change(store, random.Random(1), 20)
-    write(store)
-    expected = picture(store)
+    store = open_store(data_dir)
+    assert dump_index(store) == expected
+    apply_random_writes(store, random.Random(1), 20)
+    flush_index(store)
+    expected = dump_index(store)
     store.backend.close()
-    store = opened(folder)
-    assert store.index.stored is not None
-    assert store.index.changes == 0
-    assert picture(store) == expected
+    store = open_store(data_dir)
+    assert store.index.disk is not None
+    assert store.index.unflushed_changes == 0
+    assert dump_index(store) == expected
     store.backend.close()
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def data_dir(tmp_path: Path) -> Path:
     """What a member has left: an index that lags behind the records."""
-    folder = tmp_path / "member"
-    folder.mkdir()
-    fill(folder, 7)
-    return folder
+    data_dir = tmp_path / "member"
+    data_dir.mkdir()
+    populate_data_dir(data_dir, 7)
+    return data_dir
 
 
-def fill(folder: Path, seed: int) -> None:
-    store, rng = opened(folder), random.Random(seed)
-    change(store, rng, 300)
-    write(store)
-    change(store, rng, 100)
+def populate_data_dir(data_dir: Path, seed: int) -> None:
+    store, rng = open_store(data_dir), random.Random(seed)
+    apply_random_writes(store, rng, 300)
+    flush_index(store)
+    apply_random_writes(store, rng, 100)
     store.backend.commit_now()
-    carry_out(store.compact(250))
-    change(store, rng, 50)
+    run_compaction_sync(store.compact(250))
+    apply_random_writes(store, rng, 50)
     store.backend.close()
 
 
-def cut(part: float) -> Callable[[Path], None]:
-    def harm(path: Path) -> None:
-        os.truncate(path, int(path.stat().st_size * part))
+def make_truncator(fraction: float) -> Callable[[Path], None]:
+    def truncate_file(path: Path) -> None:
+        os.truncate(path, int(path.stat().st_size * fraction))
 
-    return harm
+    return truncate_file
 
 
-def overwrite(at: int, data: bytes) -> Callable[[Path], None]:
-    def harm(path: Path) -> None:
+def make_overwriter(offset: int, data: bytes) -> Callable[[Path], None]:
+    def overwrite_bytes(path: Path) -> None:
         with path.open("r+b") as file:
-            file.seek(at)
+            file.seek(offset)
             file.write(data)
 
-    return harm
+    return overwrite_bytes
 
 
-HARM: Final[dict[str, Callable[[Path], None]]] = {
+CORRUPTIONS: Final[dict[str, Callable[[Path], None]]] = {
     "none": lambda path: None,
     "missing": Path.unlink,
-    "empty": cut(0),
+    "empty": make_truncator(0),
     "cut off in the first page": lambda path: os.truncate(path, 100),
-    "cut off in the middle": cut(0.5),
+    "cut off in the middle": make_truncator(0.5),
     "without its last page": lambda path: os.truncate(path, path.stat().st_size - 4096),
     "no database": lambda path: path.write_text("none") and None,  # type: ignore[func-returns-value]
-    "flipped at its beginning": overwrite(16, b"\xff\xff"),
-    "without both metas": overwrite(0, bytes(8192)),
+    "flipped at its beginning": make_overwriter(16, b"\xff\xff"),
+    "without both metas": make_overwriter(0, bytes(8192)),
 }
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("harm", HARM)
-def test_a_file_that_was_harmed(folder: Path, harm: str) -> None:
-    HARM[harm](folder / "index.mdb")
-    check(folder)
+@pytest.mark.parametrize("corruption", CORRUPTIONS)
+def test_startup_recovers_from_corrupt_index_file(data_dir: Path, corruption: str) -> None:
+    CORRUPTIONS[corruption](data_dir / "index.mdb")
+    check_recovery(data_dir)
 
 
-def answers(store: Store) -> list[object]:
+def probe_keys(store: Store) -> list[object]:
     """What single keys have, and what puts would make of them."""
     index, last = store.index, (1 << 40).to_bytes(8, "big")
     order = random.Random(5).sample(KEYS, len(KEYS))
     revs = [RevKey(last + b"_" + sub.to_bytes(8, "big")) for sub in range(len(order))]
     return [
-        [index.live(key) for key in order],
+        [index.current_revision(key) for key in order],
         [index.count(key, b"\x00") for key in order],
         [index.put(key, rev, 1 << 40, 0) for key, rev in zip(order, revs, strict=True)],
     ]
 
 
 @pytest.mark.slow
-def test_a_flipped_bit(folder: Path) -> None:
+def test_bit_flip_never_causes_wrong_results(data_dir: Path) -> None:
     """Wherever it is, no answer is wrong: it does not matter, or it is noticed, and the next start
     makes the file anew."""
-    store = opened(folder)
-    write(store)
+    store = open_store(data_dir)
+    flush_index(store)
     store.backend.close()
-    whole, rng = (folder / "index.mdb").read_bytes(), random.Random(4)
-    noticed: list[str] = []
-    store = opened(folder)
-    expected = [picture(store), answers(store)]
+    original, rng = (data_dir / "index.mdb").read_bytes(), random.Random(4)
+    detected: list[str] = []
+    store = open_store(data_dir)
+    expected = [dump_index(store), probe_keys(store)]
     store.backend.close()
     for _ in range(25):
-        harmed = bytearray(whole)
-        harmed[rng.randrange(8192, len(whole))] ^= 1 << rng.randrange(8)
-        (folder / "index.mdb").write_bytes(harmed)
-        store = opened(folder)  # what it notices already is made anew at once
+        corrupted = bytearray(original)
+        corrupted[rng.randrange(8192, len(original))] ^= 1 << rng.randrange(8)
+        (data_dir / "index.mdb").write_bytes(corrupted)
+        store = open_store(data_dir)  # what it notices already is made anew at once
         try:
-            assert [picture(store), answers(store)] == expected
-        except DamagedFile as error:
-            noticed.append(str(error))
+            assert [dump_index(store), probe_keys(store)] == expected
+        except CorruptIndexFileError as error:
+            detected.append(str(error))
             store.backend.close()
-            store = opened(folder)
-            assert [picture(store), answers(store)] == expected
+            store = open_store(data_dir)
+            assert [dump_index(store), probe_keys(store)] == expected
         store.backend.close()
-    assert noticed
-    assert all("index.mdb was damaged, and the next start" in text for text in noticed)
+    assert detected
+    assert all("index.mdb was damaged, and the next start" in text for text in detected)
 
 
-def test_a_flipped_bit_among_many_rows_of_one_length(tmp_path: Path) -> None:
+def test_bit_flip_is_detected_among_equal_length_rows(tmp_path: Path) -> None:
     """The checksums of such rows are looked at many at a time."""
-    rows = [(b"%05d" % number, b"value %05d" % number) for number in range(3 * derived.BLOCK)]
-    file = derived.DerivedFile(tmp_path / "rows.mdb", None, lambda damage: None)
+    rows = [
+        (b"%05d" % number, b"value %05d" % number)
+        for number in range(3 * derived.CHECKSUM_BLOCK_ROWS)
+    ]
+    file = derived.DerivedIndexFile(tmp_path / "rows.mdb", None, lambda error: None)
     file.create(["some"])
     file.write(lambda tables: tables["some"].put(rows))
 
-    def read() -> list[Item]:
-        found = file.read(lambda tables: tables["some"].rows(b"0", None, len(rows)))
-        return list(zip(*found, strict=True))
+    def read_rows() -> list[KeyValuePair]:
+        columns = file.read(lambda tables: tables["some"].read_rows(b"0", None, len(rows)))
+        return list(zip(*columns, strict=True))
 
-    assert read() == rows
-    with file.path.open("r+b") as content:  # the first damage removes its name
-        whole = content.read()
-        places = [whole.index(b"value %05d" % number) for number in (0, 150, 299)]
-        for place in places:
-            os.pwrite(content.fileno(), b"w", place)
-            with pytest.raises(DamagedFile, match="a wrong checksum"):
-                read()
-            os.pwrite(content.fileno(), b"v", place)
-    assert read() == rows
+    assert read_rows() == rows
+    with file.path.open("r+b") as raw_file:  # the first damage removes its name
+        original = raw_file.read()
+        offsets = [original.index(b"value %05d" % number) for number in (0, 150, 299)]
+        for offset in offsets:
+            os.pwrite(raw_file.fileno(), b"w", offset)
+            with pytest.raises(CorruptIndexFileError, match="a wrong checksum"):
+                read_rows()
+            os.pwrite(raw_file.fileno(), b"v", offset)
+    assert read_rows() == rows
     file.close()
 
 
-def test_the_file_of_another_member(folder: Path, tmp_path: Path) -> None:
+def test_startup_recovers_from_other_members_index_file(data_dir: Path, tmp_path: Path) -> None:
     other = tmp_path / "other"
     other.mkdir()
-    fill(other, 8)
-    shutil.copy(other / "index.mdb", folder / "index.mdb")
-    check(folder)
+    populate_data_dir(other, 8)
+    shutil.copy(other / "index.mdb", data_dir / "index.mdb")
+    check_recovery(data_dir)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("harm", HARM)
-def test_the_file_that_a_leader_has_sent(folder: Path, harm: str) -> None:
+@pytest.mark.parametrize("corruption", CORRUPTIONS)
+def test_index_file_from_leader_is_used_only_if_intact(data_dir: Path, corruption: str) -> None:
     """It takes the place of one that does not fit."""
-    (folder / "index.mdb").rename(folder / "received-index.mdb")
-    HARM[harm](folder / "received-index.mdb")
-    (folder / "index.mdb").write_text("that of the former database")
-    store = opened(folder)
-    assert (store.index.stored is not None) == (harm == "none")
+    (data_dir / "index.mdb").rename(data_dir / "received-index.mdb")
+    CORRUPTIONS[corruption](data_dir / "received-index.mdb")
+    (data_dir / "index.mdb").write_text("that of the former database")
+    store = open_store(data_dir)
+    assert (store.index.disk is not None) == (corruption == "none")
     store.backend.close()
-    assert not (folder / "received-index.mdb").exists()
-    check(folder)
+    assert not (data_dir / "received-index.mdb").exists()
+    check_recovery(data_dir)
 
 
-def test_another_database_under_that_name(folder: Path) -> None:
-    shutil.copy(folder / "kvorum.mdb", folder / "index.mdb")
-    check(folder)
+def test_startup_recovers_from_unrelated_database_as_index_file(data_dir: Path) -> None:
+    shutil.copy(data_dir / "kvorum.mdb", data_dir / "index.mdb")
+    check_recovery(data_dir)
 
 
 @pytest.mark.parametrize("compacted", [False, True])
 @pytest.mark.slow
-def test_an_old_file(folder: Path, tmp_path: Path, compacted: bool) -> None:
+def test_startup_recovers_from_stale_index_file(
+    data_dir: Path, tmp_path: Path, compacted: bool
+) -> None:
     """With a compaction since, records are gone that it has."""
-    shutil.copy(folder / "index.mdb", tmp_path / "old")
-    store, rng = opened(folder), random.Random(3)
-    change(store, rng, 200)
-    write(store)
+    shutil.copy(data_dir / "index.mdb", tmp_path / "old")
+    store, rng = open_store(data_dir), random.Random(3)
+    apply_random_writes(store, rng, 200)
+    flush_index(store)
     if compacted:
-        carry_out(store.compact(store.rev))
+        run_compaction_sync(store.compact(store.rev))
     store.backend.close()
-    shutil.copy(tmp_path / "old", folder / "index.mdb")
-    check(folder)
+    shutil.copy(tmp_path / "old", data_dir / "index.mdb")
+    check_recovery(data_dir)
 
 
-def test_an_old_database_beside_a_new_file(folder: Path, tmp_path: Path) -> None:
-    shutil.copy(folder / "kvorum.mdb", tmp_path / "old")
-    store = opened(folder)
-    change(store, random.Random(3), 200)
-    write(store)
+def test_startup_recovers_from_index_newer_than_database(data_dir: Path, tmp_path: Path) -> None:
+    shutil.copy(data_dir / "kvorum.mdb", tmp_path / "old")
+    store = open_store(data_dir)
+    apply_random_writes(store, random.Random(3), 200)
+    flush_index(store)
     store.backend.close()
-    shutil.copy(tmp_path / "old", folder / "kvorum.mdb")
-    check(folder)
+    shutil.copy(tmp_path / "old", data_dir / "kvorum.mdb")
+    check_recovery(data_dir)
 
 
 @pytest.mark.interpreted_only
-def test_a_large_database_is_read_in_parts(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_rebuild_resumes(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """And a start that was interrupted goes on where it was."""
-    store = opened(folder)
-    expected = picture(store)
+    store = open_store(data_dir)
+    expected = dump_index(store)
     store.backend.close()
-    (folder / "index.mdb").unlink()
-    monkeypatch.setattr(indexer, "MADE_AT_ONCE", 20)
-    monkeypatch.setattr(indexer, "_CHUNK", 10)
-    replay, read = LayeredIndex.replay, [0]
+    (data_dir / "index.mdb").unlink()
+    monkeypatch.setattr(indexer, "REBUILD_FLUSH_CHANGES", 20)
+    monkeypatch.setattr(indexer, "_RECORDS_PER_CHUNK", 10)
+    replay, replayed = LayeredIndex.replay_records, [0]
 
-    def interrupted(index: LayeredIndex, records: list[Item], *, doubted: bool) -> int:
-        read[0] += len(records)
-        if read[0] == 100:
+    def interrupted_replay(
+        index: LayeredIndex, records: list[KeyValuePair], *, verify: bool
+    ) -> int:
+        replayed[0] += len(records)
+        if replayed[0] == 100:
             raise KeyboardInterrupt
-        return replay(index, records, doubted=doubted)
+        return replay(index, records, verify=verify)
 
-    monkeypatch.setattr(LayeredIndex, "replay", interrupted)
-    half = Store(Backend(folder / "kvorum.mdb"))
+    monkeypatch.setattr(LayeredIndex, "replay_records", interrupted_replay)
+    partial_store = Store(Backend(data_dir / "kvorum.mdb"))
     with pytest.raises(KeyboardInterrupt):
-        half.restore()
-    half.backend.close()
-    before = read[0]
-    store = opened(folder)
-    assert picture(store) == expected
-    assert read[0] - before <= len(store.backend.range("key", b"", None)) - 80
+        partial_store.restore()
+    partial_store.backend.close()
+    before = replayed[0]
+    store = open_store(data_dir)
+    assert dump_index(store) == expected
+    assert replayed[0] - before <= len(store.backend.range("key", b"", None)) - 80
     store.backend.close()
 
 
-def test_a_record_that_is_gone_is_noticed(folder: Path) -> None:
+def test_missing_record_is_reported_as_database_corruption(data_dir: Path) -> None:
     """The index may be right, so the database counts as damaged."""
-    store = opened(folder)
-    write(store)
-    store.backend.delete_revisions([store.index.range(*ALL)[0]])
+    store = open_store(data_dir)
+    flush_index(store)
+    store.backend.delete_revisions([store.index.range(*FULL_RANGE)[0]])
     with pytest.raises(BackendError, match=r"is damaged: .* has no record"):
-        store.record(store.index.range(*ALL)[0])
+        store.read_record(store.index.range(*FULL_RANGE)[0])
     store.backend.close()
 
 
 @pytest.mark.interpreted_only
-@for_seeds(12)
-def test_dying_at_any_point(tmp_path: Path, seed: int) -> None:
+@parametrize_seeds(12)
+def test_index_recovers_from_crash_at_any_point(tmp_path: Path, seed: int) -> None:
     """In the middle of writes to either file, and between them."""
     rng = random.Random(seed)
     pid = os.fork()
     if pid == 0:
         try:
             os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
-            asyncio.run(_dying(tmp_path, rng))
+            asyncio.run(_run_until_crash(tmp_path, rng))
         finally:
             os._exit(99)
     _, status = os.waitpid(pid, 0)
     assert os.waitstatus_to_exitcode(status) == 2
-    check(tmp_path)
+    check_recovery(tmp_path)
 
 
-async def _dying(folder: Path, rng: random.Random) -> None:
+async def _run_until_crash(data_dir: Path, rng: random.Random) -> None:
     """Write, compact and have the index written, and die at the n-th step of any of it."""
-    left = rng.randrange(5, 200)
-    stored.PART = 7  # type: ignore[misc]
+    steps_left = rng.randrange(5, 200)
+    stored.KEYS_PER_TXN = 7  # type: ignore[misc]
 
-    def counted(work: Callable[..., object]) -> Callable[..., object]:
-        def step(*args: object, **options: object) -> object:
-            nonlocal left
-            left -= 1
-            if left == 0:
+    def add_crash_point(method: Callable[..., object]) -> Callable[..., object]:
+        def call_or_crash(*args: object, **options: object) -> object:
+            nonlocal steps_left
+            steps_left -= 1
+            if steps_left == 0:
                 os._exit(2)
-            return work(*args, **options)
+            return method(*args, **options)
 
-        return step
+        return call_or_crash
 
-    for kind, names in (
-        (derived.Table, ("put", "delete")),
-        (derived.DerivedFile, ("_do", "_fill_up", "view")),
+    for cls, names in (
+        (derived.ChecksummedTable, ("put", "delete")),
+        (derived.DerivedIndexFile, ("_do", "_fill_up", "view")),
         (database.Database, ("write", "_sizes")),
     ):
         for name in names:
-            setattr(kind, name, counted(getattr(kind, name)))
-    store = Store(Backend(folder / "kvorum.mdb", loop=asyncio.get_running_loop()))
+            setattr(cls, name, add_crash_point(getattr(cls, name)))
+    store = Store(Backend(data_dir / "kvorum.mdb", loop=asyncio.get_running_loop()))
     store.restore()
     while True:
-        change(store, rng, 30)
+        apply_random_writes(store, rng, 30)
         if rng.random() < 0.5:
-            await store.indexer.write()
+            await store.index_manager.flush()
         if rng.random() < 0.5:
-            await carried_out(store.compact(store.rev - rng.randrange(9)), batch_limit=20, sleep=0)
+            await run_compaction(
+                store.compact(store.rev - rng.randrange(9)), batch_limit=20, sleep=0
+            )
 
 
-def compare_with_a_new_index(store: Store) -> None:
-    found, folder = store.index.range(*ALL), store.backend.path.parent
+def compare_with_rebuilt_index(store: Store) -> None:
+    revs, data_dir = store.index.range(*FULL_RANGE), store.backend.path.parent
     store.backend.close()
-    (folder / "index.mdb").unlink()
-    store = opened(folder)
-    assert store.index.range(*ALL) == found
+    (data_dir / "index.mdb").unlink()
+    store = open_store(data_dir)
+    assert store.index.range(*FULL_RANGE) == revs
     store.backend.close()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lost", ["nothing", "the request", "the answer", "all progress"])
-def test_another_process_writes_the_index(
-    folder: Path, monkeypatch: pytest.MonkeyPatch, lost: str
+def test_flush_survives_subprocess_failure(
+    data_dir: Path, monkeypatch: pytest.MonkeyPatch, lost: str
 ) -> None:
     """If it ends or hangs between two parts, the member goes on with the next, and no part is
     written twice: keys would be counted twice."""
-    ask, asked = Aside.ask, 0
-    monkeypatch.setattr(helpers, "PATIENCE", 1.0)
-    monkeypatch.setattr(helpers, "LOOK", 0.1)
+    real_call, call_count = IndexSubprocess.send_request, 0
+    monkeypatch.setattr(helpers, "STALL_TIMEOUT_SECONDS", 1.0)
+    monkeypatch.setattr(helpers, "POLL_INTERVAL_SECONDS", 0.1)
 
-    def interrupted(self: Aside, *request: Any) -> Any:
-        nonlocal asked
-        asked += request[0] in {"begin", "write"}
-        if asked == 3 and lost == "the request":
+    def faulty_call(self: IndexSubprocess, *request: Any) -> Any:
+        nonlocal call_count
+        call_count += request[0] in {"begin", "write"}
+        if call_count == 3 and lost == "the request":
             self.kill()
-        if asked == 3 and lost == "all progress":
-            assert self._helper is not None
-            os.kill(self._helper.pid, signal.SIGSTOP)
-        answer = ask(self, *request)
-        if asked == 3 and lost == "the answer":
+        if call_count == 3 and lost == "all progress":
+            assert self._process is not None
+            os.kill(self._process.pid, signal.SIGSTOP)
+        response = real_call(self, *request)
+        if call_count == 3 and lost == "the answer":
             self.close()
             raise BrokenPipeError(lost)
-        return answer
+        return response
 
-    monkeypatch.setattr(Aside, "ask", interrupted)
-    asyncio.run(_write_aside(folder))
-    assert asked == (4 if lost == "nothing" else 3)
-    store = opened(folder)
-    assert store.index.changes == 0
+    monkeypatch.setattr(IndexSubprocess, "send_request", faulty_call)
+    asyncio.run(_flush_in_subprocess(data_dir))
+    assert call_count == (4 if lost == "nothing" else 3)
+    store = open_store(data_dir)
+    assert store.index.unflushed_changes == 0
     for end in (b"many/5", b"\x00"):
         assert store.index.count(b"\x00", end) == len(store.index.range(b"\x00", end))
-    compare_with_a_new_index(store)
+    compare_with_rebuilt_index(store)
 
 
 @pytest.mark.slow
-def test_another_process_does_not_write_to_a_file_that_was_replaced(folder: Path) -> None:
-    asyncio.run(_replace_database(folder))
-    store = opened(folder)
-    assert store.index.changes == 0
-    compare_with_a_new_index(store)
+def test_subprocess_does_not_write_to_replaced_file(data_dir: Path) -> None:
+    asyncio.run(_replace_database(data_dir))
+    store = open_store(data_dir)
+    assert store.index.unflushed_changes == 0
+    compare_with_rebuilt_index(store)
 
 
-async def _replace_database(folder: Path) -> None:
+async def _replace_database(data_dir: Path) -> None:
     """Write many keys to two databases, of which the second takes the place of the first."""
-    other = folder.with_name("other")
-    shutil.copytree(folder, other)
-    backend = Backend(folder / "kvorum.mdb", loop=asyncio.get_running_loop())
-    store = Store(backend, Attached(5))
+    other = data_dir.with_name("other")
+    shutil.copytree(data_dir, other)
+    backend = Backend(data_dir / "kvorum.mdb", loop=asyncio.get_running_loop())
+    store = Store(backend, FakeLessor(5))
     backend.on_replace = store.restore
     store.restore()
-    store.indexer.use_process()
+    store.index_manager.enable_subprocess()
     for prefix in (b"first/%d", b"second/%d"):
-        txn = store.write()
-        for number in range(indexer.MANY):
+        txn = store.begin_write()
+        for number in range(indexer.SUBPROCESS_MIN_CHANGES):
             txn.put(prefix % number, b"", NO_LEASE)
         txn.end()
         store.changes.clear()
-        await store.indexer.write()
+        await store.index_manager.flush()
         if prefix == b"first/%d":
             await backend.replace(other / "kvorum.mdb")
     backend.close()
 
 
-@pytest.mark.parametrize("lost", ["", "superseded", "forget"])
+@pytest.mark.parametrize("failing_call", ["", "superseded", "forget"])
 @pytest.mark.slow
-def test_another_process_compacts_the_index(
-    folder: Path, monkeypatch: pytest.MonkeyPatch, lost: str
+def test_compaction_survives_subprocess_failure(
+    data_dir: Path, monkeypatch: pytest.MonkeyPatch, failing_call: str
 ) -> None:
-    ask, asked = IndexWriter.ask, []
+    real_call, calls = SubprocessIndexWriter.call, []
 
-    def interrupted(self: IndexWriter, name: str, *arguments: Any) -> Any:
-        asked.append(name)
-        if name == lost:
-            raise BrokenPipeError(lost)
-        return ask(self, name, *arguments)
+    def faulty_call(self: SubprocessIndexWriter, name: str, *arguments: Any) -> Any:
+        calls.append(name)
+        if name == failing_call:
+            raise BrokenPipeError(failing_call)
+        return real_call(self, name, *arguments)
 
-    monkeypatch.setattr(IndexWriter, "ask", interrupted)
-    monkeypatch.setattr(indexer, "LARGE", 0)
-    asyncio.run(_compact_aside(folder))
-    assert set(asked) == {"superseded", "forget"}
-    check(folder)
+    monkeypatch.setattr(SubprocessIndexWriter, "call", faulty_call)
+    monkeypatch.setattr(indexer, "SUBPROCESS_MIN_FILE_BYTES", 0)
+    asyncio.run(_compact_in_subprocess(data_dir))
+    assert set(calls) == {"superseded", "forget"}
+    check_recovery(data_dir)
 
 
-async def _compact_aside(folder: Path) -> None:
-    store = Store(Backend(folder / "kvorum.mdb", loop=asyncio.get_running_loop()), Attached(5))
+async def _compact_in_subprocess(data_dir: Path) -> None:
+    store = Store(Backend(data_dir / "kvorum.mdb", loop=asyncio.get_running_loop()), FakeLessor(5))
     store.restore()
-    store.indexer.use_process()
-    await carried_out(store.compact(store.rev - 5), batch_limit=20, sleep=0)
+    store.index_manager.enable_subprocess()
+    await run_compaction(store.compact(store.rev - 5), batch_limit=20, sleep=0)
     store.backend.close()
 
 
-async def _write_aside(folder: Path) -> None:
+async def _flush_in_subprocess(data_dir: Path) -> None:
     """Have another process write more keys than there are in two parts."""
-    store = Store(Backend(folder / "kvorum.mdb", loop=asyncio.get_running_loop()), Attached(5))
+    store = Store(Backend(data_dir / "kvorum.mdb", loop=asyncio.get_running_loop()), FakeLessor(5))
     store.restore()
-    store.indexer.use_process()
-    txn = store.write()
-    for number in range(2 * stored.PART + 1):
+    store.index_manager.enable_subprocess()
+    txn = store.begin_write()
+    for number in range(2 * stored.KEYS_PER_TXN + 1):
         txn.put(b"many/%d" % number, b"", NO_LEASE)
     txn.end()
-    await store.indexer.write()
+    await store.index_manager.flush()
     store.backend.close()
 
 
-def test_a_compaction_that_the_index_has_not_seen(tmp_path: Path) -> None:
+def test_startup_recovers_from_index_that_missed_compaction(tmp_path: Path) -> None:
     """A release without such an index has written to the database meanwhile."""
-    store = opened(tmp_path)
+    store = open_store(tmp_path)
     for _ in range(3):
         store.put(b"a", b"", NO_LEASE)
     store.put(b"b", b"", NO_LEASE)
-    write(store)
+    flush_index(store)
     old = (tmp_path / "index.mdb").read_bytes()
-    txn = store.write()
+    txn = store.begin_write()
     txn.delete_range(b"a", b"")
     txn.end()
     store.put(b"b", b"", NO_LEASE)
-    carry_out(store.compact(7))
+    run_compaction_sync(store.compact(7))
     store.backend.close()
     (tmp_path / "index.mdb").write_bytes(old)
-    store = opened(tmp_path)
-    assert store.index.range(*ALL) == [rev_key(7)]
+    store = open_store(tmp_path)
+    assert store.index.range(*FULL_RANGE) == [encode_rev_key(7)]
     store.backend.close()

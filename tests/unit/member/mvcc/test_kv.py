@@ -7,10 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.common.pb import mvccpb
-from kvorum.common.pb.wire import varint
+from kvorum.common.pb.wire import encode_varint
 from kvorum.member.mvcc import kv
 
-positive = st.one_of(
+positive_ints = st.one_of(
     st.integers(1, 300),
     st.integers(2**14 - 2, 2**14 + 2),
     st.integers(2**28 - 2, 2**28 + 2),
@@ -20,8 +20,8 @@ lengths = st.sampled_from([0, 1, 2, 127, 128, 129, 16383, 16384, 16385, 70000])
 leases = st.one_of(st.just(0), st.integers(-(2**63), 2**63 - 1))
 
 
-@given(lengths, positive, positive, positive, lengths, leases)
-def test_a_record_is_what_protobuf_writes(
+@given(lengths, positive_ints, positive_ints, positive_ints, lengths, leases)
+def test_record_encoding_matches_protobuf(
     key_length: int, create: int, mod: int, version: int, value_length: int, lease: int
 ) -> None:
     key, value = (
@@ -36,50 +36,50 @@ def test_a_record_is_what_protobuf_writes(
         value=value,
         lease=lease,
     )
-    record = kv.encode(key, create, mod, version, value, lease)
+    record = kv.encode_key_value(key, create, mod, version, value, lease)
     assert record == expected.SerializeToString()
-    assert kv.key_of(record) == key
-    assert kv.lease_of(record) == lease
-    assert kv.create_and_version(record) == (create, version)
-    for most in (0, 5, len(value) + 1):
-        some = mvccpb.KeyValue.FromString(kv.clipped(memoryview(record), most))
-        assert some.value.startswith(value[:most])
-        assert len(some.value) <= max(most, len(record) if len(record) <= 1024 else 0)
-        expected.key, expected.value = some.key, some.value  # all else is there
-        assert some == expected
+    assert kv.decode_key(record) == key
+    assert kv.decode_lease_id(record) == lease
+    assert kv.decode_create_rev_and_version(record) == (create, version)
+    for limit in (0, 5, len(value) + 1):
+        truncated = mvccpb.KeyValue.FromString(kv.truncate_record(memoryview(record), limit))
+        assert truncated.value.startswith(value[:limit])
+        assert len(truncated.value) <= max(limit, len(record) if len(record) <= 1024 else 0)
+        expected.key, expected.value = truncated.key, truncated.value  # all else is there
+        assert truncated == expected
     expected.key, expected.value = key, value
     expected.ClearField("value")
     expected.ClearField("lease")
-    assert kv.without_value(record) == expected.SerializeToString()
+    assert kv.strip_value(record) == expected.SerializeToString()
 
 
 @given(st.integers(0, 2**64 - 1))
-def test_varint_there_and_back(number: int) -> None:
-    written = varint(number)
-    assert kv.read_varint(b"x" + written + b"x", 1) == (number, 1 + len(written))
+def test_varint_round_trips(number: int) -> None:
+    encoded = encode_varint(number)
+    assert kv.read_varint(b"x" + encoded + b"x", 1) == (number, 1 + len(encoded))
 
 
 @pytest.mark.parametrize("length", [1, 127, 128, 20000])
-def test_a_tombstone_has_the_key_alone(length: int) -> None:
+def test_tombstone_contains_only_key(length: int) -> None:
     key = b"k" * length
     record = kv.encode_tombstone(key)
     assert record == mvccpb.KeyValue(key=key).SerializeToString()
-    assert kv.key_of(record) == key
-    assert kv.without_value(record) == record
-    assert kv.lease_of(record) == 0
+    assert kv.decode_key(record) == key
+    assert kv.strip_value(record) == record
+    assert kv.decode_lease_id(record) == 0
 
 
-def test_an_empty_record_is_the_pair_with_the_empty_key() -> None:
-    assert (kv.key_of(b""), kv.lease_of(b"")) == (b"", 0)
-    assert kv.without_value(b"") == b""
+def test_empty_record_has_empty_key() -> None:
+    assert (kv.decode_key(b""), kv.decode_lease_id(b"")) == (b"", 0)
+    assert kv.strip_value(b"") == b""
 
 
 @pytest.mark.parametrize("record", [b"", kv.encode_tombstone(b"key")])
-def test_what_is_no_put_has_no_create_revision(record: bytes) -> None:
+def test_tombstone_and_empty_record_have_no_create_revision(record: bytes) -> None:
     with pytest.raises((IndexError, AssertionError)):
-        kv.create_and_version(record)
+        kv.decode_create_rev_and_version(record)
 
 
-def test_a_value_that_looks_like_a_lease_is_none() -> None:
-    record = kv.encode(b"k", 2, 2, 1, b"\x30" + b"\x81" * 8 + b"\x01", 0)
-    assert kv.lease_of(record) == 0
+def test_value_bytes_are_not_mistaken_for_lease() -> None:
+    record = kv.encode_key_value(b"k", 2, 2, 1, b"\x30" + b"\x81" * 8 + b"\x01", 0)
+    assert kv.decode_lease_id(record) == 0

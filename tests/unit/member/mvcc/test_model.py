@@ -20,13 +20,13 @@ from kvorum.common.types import LeaseID, Revision
 from kvorum.member.backend import Backend
 from kvorum.member.mvcc.compaction import Compaction
 from kvorum.member.mvcc.store import Store
-from tests.harness.compacting import carried_out
-from tests.harness.leases import Attached
-from tests.harness.loops import story
-from tests.harness.seeds import for_seeds
+from tests.harness.compacting import run_compaction
+from tests.harness.leases import FakeLessor
+from tests.harness.loops import async_test
+from tests.harness.seeds import parametrize_seeds
 
 Rev = tuple[int, int]
-STEPS = 70
+STEP_COUNT = 70
 KEYS = [b"a", b"b", b"ba", b"c", b"d\x00", b"e" * 40]
 RANGES = [
     (b"a", b""),
@@ -40,7 +40,7 @@ RANGES = [
 
 
 @dataclass
-class Pair:
+class ModelKeyValue:
     """What a record says; a tombstone has the key alone."""
 
     key: bytes
@@ -50,7 +50,7 @@ class Pair:
     value: bytes = b""
     lease: int = 0
 
-    def record(self) -> bytes:
+    def encode_record(self) -> bytes:
         return mvccpb.KeyValue(
             key=self.key,
             create_revision=self.create,
@@ -65,77 +65,81 @@ class Pair:
 class NaiveStore:
     rev: int = 1
     compact_rev: int = -1
-    records: dict[Rev, Pair] = field(default_factory=dict)
+    records: dict[Rev, ModelKeyValue] = field(default_factory=dict)
     index: dict[bytes, list[list[Rev]]] = field(default_factory=dict)
     leased: dict[bytes, int] = field(default_factory=dict)
 
     def is_tombstone(self, rev: Rev) -> bool:
         return self.records[rev].mod == 0
 
-    def live(self, key: bytes, at: int) -> Pair | None:
-        revs = sorted(rev for lists in self.index.get(key, []) for rev in lists if rev[0] <= at)
+    def get_at_revision(self, key: bytes, at_rev: int) -> ModelKeyValue | None:
+        revs = sorted(
+            rev for generation in self.index.get(key, []) for rev in generation if rev[0] <= at_rev
+        )
         if not revs or self.is_tombstone(revs[-1]):
             return None
         return self.records[revs[-1]]
 
-    def keys(self, key: bytes, end: bytes) -> list[bytes]:
+    def keys_in_range(self, key: bytes, end: bytes) -> list[bytes]:
         if not end:
             return [key] if key in self.index else []
         return sorted(k for k in self.index if k >= key and (end == b"\x00" or k < end))
 
-    def range(self, key: bytes, end: bytes, at: int) -> list[Pair]:
-        found = [self.live(user_key, at) for user_key in self.keys(key, end)]
-        return [pair for pair in found if pair is not None]
+    def range(self, key: bytes, end: bytes, at_rev: int) -> list[ModelKeyValue]:
+        pairs = [
+            self.get_at_revision(user_key, at_rev) for user_key in self.keys_in_range(key, end)
+        ]
+        return [pair for pair in pairs if pair is not None]
 
     def put(self, rev: Rev, key: bytes, value: bytes, lease: int) -> None:
-        before = self.live(key, rev[0])
+        before = self.get_at_revision(key, rev[0])
         create, version = (before.create, before.version + 1) if before else (rev[0], 1)
-        self.records[rev] = Pair(key, create, rev[0], version, value, lease)
+        self.records[rev] = ModelKeyValue(key, create, rev[0], version, value, lease)
         self.index.setdefault(key, [[]])[-1].append(rev)
         self.leased.pop(key, None)
         if lease:
             self.leased[key] = lease
 
     def delete(self, rev: Rev, key: bytes) -> None:
-        self.records[rev] = Pair(key)
+        self.records[rev] = ModelKeyValue(key)
         self.index[key][-1].append(rev)
         self.index[key].append([])
         self.leased.pop(key, None)
 
-    def chosen(self, key: bytes, at: int) -> tuple[int, int]:
+    def find_compaction_point(self, key: bytes, at_rev: int) -> tuple[int, int]:
         """The generation that a compaction looks at, and the place of the revision that stays."""
-        lists = self.index[key]
-        number = 0
-        while number < len(lists) - 1 and lists[number][-1][0] < at:
-            number += 1
-        return number, sum(1 for rev in lists[number] if rev[0] <= at) - 1
+        generations = self.index[key]
+        generation = 0
+        while generation < len(generations) - 1 and generations[generation][-1][0] < at_rev:
+            generation += 1
+        return generation, sum(1 for rev in generations[generation] if rev[0] <= at_rev) - 1
 
-    def keep(self, at: int) -> set[Rev]:
-        kept = set()
-        for key, lists in self.index.items():
-            number, place = self.chosen(key, at)
-            if place >= 0 and not self.is_tombstone(lists[number][place]):
-                kept.add(lists[number][place])
-        return kept
+    def compute_keep_set(self, at_rev: int) -> set[Rev]:
+        retained = set()
+        for key, generations in self.index.items():
+            generation, position = self.find_compaction_point(key, at_rev)
+            if position >= 0 and not self.is_tombstone(generations[generation][position]):
+                retained.add(generations[generation][position])
+        return retained
 
-    def compact(self, at: int) -> tuple[int, int, int]:
+    def compact(self, at_rev: int) -> tuple[int, int, int]:
         """Do it, and return the hash that is remembered."""
         available = set()
         for key in list(self.index):
-            number, place = self.chosen(key, at)
-            lists = self.index[key] = self.index[key][number:]
-            if place >= 0:
-                available.add(lists[0][place])
-                lists[0] = lists[0][place:]
-            if lists == [[]]:
+            generation, position = self.find_compaction_point(key, at_rev)
+            generations = self.index[key] = self.index[key][generation:]
+            if position >= 0:
+                available.add(generations[0][position])
+                generations[0] = generations[0][position:]
+            if generations == [[]]:
                 del self.index[key]
-        value = self.hash(self.compact_rev, at, available)
-        for rev in [rev for rev in self.records if rev[0] <= at and rev not in available]:
+        value = self.compute_hash(self.compact_rev, at_rev, available)
+        for rev in [rev for rev in self.records if rev[0] <= at_rev and rev not in available]:
             del self.records[rev]
-        previous, self.compact_rev = self.compact_rev, at
-        return value, previous, at
+        previous, self.compact_rev = self.compact_rev, at_rev
+        return value, previous, at_rev
 
-    def hash(self, compact_rev: int, rev: int, keep: set[Rev]) -> int:
+    def compute_hash(self, compact_rev: int, rev: int, keep: set[Rev]) -> int:
         crc = google_crc32c.value(b"key")
         for r in sorted(self.records):
             old = r[0] <= compact_rev
@@ -145,39 +149,39 @@ class NaiveStore:
                 continue
             key = b"%b_%b" % (r[0].to_bytes(8, "big"), r[1].to_bytes(8, "big"))
             key += b"t" if self.is_tombstone(r) else b""
-            crc = google_crc32c.extend(crc, key + self.records[r].record())
+            crc = google_crc32c.extend(crc, key + self.records[r].encode_record())
         return int(crc)
 
 
-class Pairing:
+class StoreModelChecker:
     """Both stores, kept in step and compared."""
 
     def __init__(self, path: Path, rng: random.Random) -> None:
         self.path = path / "kvorum.mdb"
         self.rng = rng
         self.naive = NaiveStore()
-        self.waiting: list[tuple[Compaction, tuple[int, int, int]]] = []
+        self.pending_compactions: list[tuple[Compaction, tuple[int, int, int]]] = []
         self.expected_hashes: list[tuple[int, int, int]] = []
-        self.open()
+        self.open_store()
 
-    def open(self) -> None:
-        self.leases = Attached(5, 7, -1, 2**62)
+    def open_store(self) -> None:
+        self.leases = FakeLessor(5, 7, -1, 2**62)
         backend = Backend(self.path, loop=asyncio.get_running_loop())
         self.store = Store(backend, self.leases)
         self.store.restore()
 
     # Steps
 
-    def transaction(self) -> None:
+    def apply_random_txn(self) -> None:
         """Up to three changes of different keys, each seen by the next."""
         naive, rng = self.naive, self.rng
-        txn = self.store.write()
+        txn = self.store.begin_write()
         changed: set[bytes] = set()
         sub = 0
         for _ in range(rng.randint(1, 3)):
             self.compare_ranges(naive.rev + bool(sub), naive.rev + bool(sub))
             key, end = rng.choice([*((key, b"") for key in KEYS), *RANGES])
-            targets = set(naive.keys(key, end) if end else [key])
+            targets = set(naive.keys_in_range(key, end) if end else [key])
             if targets & changed:
                 continue
             changed |= targets
@@ -189,11 +193,11 @@ class Pairing:
                 assert txn.put(key, value, LeaseID(lease)) == main
                 sub += 1
             else:
-                doomed = [pair.key for pair in naive.range(key, end, main)]
-                for user_key in doomed:
+                deleted_keys = [pair.key for pair in naive.range(key, end, main)]
+                for user_key in deleted_keys:
                     naive.delete((main, sub), user_key)
                     sub += 1
-                assert txn.delete_range(key, end) == len(doomed)
+                assert txn.delete_range(key, end) == len(deleted_keys)
             assert self.store.rev == naive.rev + bool(sub)
             assert len(self.store.changes) == sub
         naive.rev += bool(sub)
@@ -215,22 +219,22 @@ class Pairing:
             with pytest.raises(errors.FutureRev):
                 self.store.compact(rev)
         else:
-            finished = not self.waiting
+            finished = not self.pending_compactions
             job = self.store.compact(rev)
             result = naive.compact(rev)
-            self.waiting.append((job, result if finished else (0, 0, 0)))
+            self.pending_compactions.append((job, result if finished else (0, 0, 0)))
 
     async def finish_compactions(self, *, stop_early: bool = False) -> None:
         """Run what is scheduled, possibly not to the end."""
-        while self.waiting:
-            job, result = self.waiting[0]
+        while self.pending_compactions:
+            job, result = self.pending_compactions[0]
             limit = self.rng.choice([1, 3, 1000])
             if stop_early:
-                await self.interrupt(job, limit)
+                await self.interrupt_compaction(job, limit)
                 return
-            await carried_out(job, batch_limit=limit, sleep=0)
+            await run_compaction(job, batch_limit=limit, sleep=0)
             assert job.done
-            del self.waiting[0]
+            del self.pending_compactions[0]
             self.store.compactions.popleft()
             if result[2]:
                 self.expected_hashes = [*self.expected_hashes, result][-10:]
@@ -238,50 +242,52 @@ class Pairing:
                     self.expected_hashes
                 )
 
-    async def interrupt(self, job: Compaction, limit: int) -> None:
+    async def interrupt_compaction(self, job: Compaction, limit: int) -> None:
         """As a crash would, somewhere in between."""
         steps = self.rng.randint(0, 4)
-        await job.run_index()
+        await job.find_superseded()
         await self.store.backend.commit()
-        while steps and not job.delete_step(limit):
+        while steps and not job.delete_batch(limit):
             steps -= 1
 
     async def restart(self) -> None:
         if self.rng.random() < 0.5:
             await self.finish_compactions(stop_early=True)
         hashes = self.store.hashes
-        done = {job.rev for job, _ in self.waiting if job.done}
+        done = {job.rev for job, _ in self.pending_compactions if job.done}
         self.store.backend.close()
-        self.open()
+        self.open_store()
         self.store.hashes = hashes  # in memory only: a restart forgets them
-        last = self.waiting[-1][0].rev if self.waiting else 0
-        self.waiting = [(job, (0, 0, 0)) for job in self.store.compactions]
-        assert [job.rev for job, _ in self.waiting] == [last] * (bool(last) and last not in done)
+        last = self.pending_compactions[-1][0].rev if self.pending_compactions else 0
+        self.pending_compactions = [(job, (0, 0, 0)) for job in self.store.compactions]
+        assert [job.rev for job, _ in self.pending_compactions] == [last] * (
+            bool(last) and last not in done
+        )
 
     # Comparing
 
-    def compare_ranges(self, at: int, current: int) -> None:
+    def compare_ranges(self, at_rev: int, current: int) -> None:
         """Every range at one revision: in full, limited, counted."""
         assert self.store.rev == current
-        rev = at if at < current else self.rng.choice([0, -1, at])
+        rev = at_rev if at_rev < current else self.rng.choice([0, -1, at_rev])
         for key, end in RANGES:
-            expected = self.naive.range(key, end, at)
+            expected = self.naive.range(key, end, at_rev)
             limit = self.rng.randint(0, 3)
-            found = self.store.range_kvs(key, end, limit=limit, rev=rev)
-            wanted = expected[:limit] if limit else expected
-            assert found.kvs == [pair.record() for pair in wanted], (key, end, at)
-            assert found.count == len(expected)
+            result = self.store.range_kvs(key, end, limit=limit, rev=rev)
+            limited = expected[:limit] if limit else expected
+            assert result.kvs == [pair.encode_record() for pair in limited], (key, end, at_rev)
+            assert result.count == len(expected)
             counted = self.store.count(key, end, rev)
             assert (counted.count, counted.kvs) == (len(expected), [])
 
-    async def compare(self) -> None:
+    async def compare_state(self) -> None:
         naive, store = self.naive, self.store
         assert (store.rev, store.compact_rev) == (naive.rev, naive.compact_rev)
         assert len(store.index) == len(naive.range(b"\x00", b"\x00", naive.rev))
-        assert self.leases.of == naive.leased
+        assert self.leases.lease_by_key == naive.leased
         oldest = max(naive.compact_rev, 1)
-        for at in {oldest, naive.rev, self.rng.randint(oldest, naive.rev)}:
-            self.compare_ranges(at, naive.rev)
+        for at_rev in {oldest, naive.rev, self.rng.randint(oldest, naive.rev)}:
+            self.compare_ranges(at_rev, naive.rev)
         if naive.compact_rev > 1:
             with pytest.raises(errors.Compacted):
                 store.range_kvs(b"a", b"", rev=naive.compact_rev - 1)
@@ -289,82 +295,82 @@ class Pairing:
             store.count(b"a", b"", naive.rev + 1)
 
     async def compare_hashes(self) -> None:
-        naive, remembered = self.naive, self.store.hashes
+        naive, saved_hashes = self.naive, self.store.hashes
         self.store.hashes = []
         for rev in {max(naive.compact_rev, 1), naive.rev, 0}:
-            at = rev or naive.rev
-            keep = naive.keep(at)
-            if not keep and self.waiting:
+            at_rev = rev or naive.rev
+            keep = naive.compute_keep_set(at_rev)
+            if not keep and self.pending_compactions:
                 continue  # then it does depend on what is deleted already, in etcd too
             value, current = await self.store.hash_kv(rev)
-            expected = naive.hash(naive.compact_rev, at, keep)
-            assert value == (expected, naive.compact_rev, at)
+            expected = naive.compute_hash(naive.compact_rev, at_rev, keep)
+            assert value == (expected, naive.compact_rev, at_rev)
             assert current == naive.rev
-        self.store.hashes = remembered
+        self.store.hashes = saved_hashes
 
-    def compare_physically(self) -> None:
+    def compare_backend_records(self) -> None:
         """After all compactions exactly the naive store's records are left."""
-        if not self.waiting:
+        if not self.pending_compactions:
             stored = list(self.store.backend.scan("key"))
             assert [v for _, v in stored] == [
-                self.naive.records[rev].record() for rev in sorted(self.naive.records)
+                self.naive.records[rev].encode_record() for rev in sorted(self.naive.records)
             ]
 
 
-def check_changes(pairing: Pairing, before: dict[bytes, Pair]) -> None:
+def check_changes(checker: StoreModelChecker, before: dict[bytes, ModelKeyValue]) -> None:
     """What the watchers are told adds up to what changed."""
-    naive = pairing.naive
-    for rev_key, key, record, previous in pairing.store.changes:
+    naive = checker.naive
+    for rev_key, key, record, previous in checker.store.changes:
         rev = (int.from_bytes(rev_key[:8], "big"), int.from_bytes(rev_key[9:17], "big"))
-        assert record == naive.records[rev].record()
+        assert record == naive.records[rev].encode_record()
         assert naive.records[rev].key == key
         old = before.get(key)
         assert (previous is None) == (old is None)
         if previous is not None and old is not None:
             assert int.from_bytes(previous[:8], "big") == old.mod
-            assert pairing.store.kv_by_rev(previous) == old.record()
+            assert checker.store.kv_by_rev(previous) == old.encode_record()
         before.pop(key, None)
         if not naive.is_tombstone(rev):
             before[key] = naive.records[rev]
-    pairing.store.changes.clear()
+    checker.store.changes.clear()
 
 
-@for_seeds(10)
-@story
-async def test_random_histories(tmp_path: Path, seed: int) -> None:
+@parametrize_seeds(10)
+@async_test
+async def test_store_matches_model_on_random_histories(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
-    pairing = Pairing(tmp_path, rng)
-    for _ in range(STEPS):
-        live = {p.key: p for p in pairing.naive.range(b"\x00", b"\x00", pairing.naive.rev)}
-        dice = rng.random()
-        if dice < 0.45:
-            pairing.transaction()
-        elif dice < 0.8:
-            pairing.put()
-        elif dice < 0.9:
-            pairing.compact()
-        elif dice < 0.95:
-            await pairing.finish_compactions()
-            pairing.compare_physically()
+    checker = StoreModelChecker(tmp_path, rng)
+    for _ in range(STEP_COUNT):
+        live = {p.key: p for p in checker.naive.range(b"\x00", b"\x00", checker.naive.rev)}
+        roll = rng.random()
+        if roll < 0.45:
+            checker.apply_random_txn()
+        elif roll < 0.8:
+            checker.put()
+        elif roll < 0.9:
+            checker.compact()
+        elif roll < 0.95:
+            await checker.finish_compactions()
+            checker.compare_backend_records()
         else:
-            await pairing.restart()
-        check_changes(pairing, live)
+            await checker.restart()
+        check_changes(checker, live)
         if rng.random() < 0.2:
-            await pairing.store.backend.commit()
+            await checker.store.backend.commit()
         if rng.random() < 0.1:
-            await pairing.store.indexer.write()
-        await pairing.compare()
+            await checker.store.index_manager.flush()
+        await checker.compare_state()
         if rng.random() < 0.2:
-            await pairing.compare_hashes()
-    await pairing.finish_compactions()
-    pairing.compare_physically()
-    await pairing.compare_hashes()
-    pairing.store.backend.close()
+            await checker.compare_hashes()
+    await checker.finish_compactions()
+    checker.compare_backend_records()
+    await checker.compare_hashes()
+    checker.store.backend.close()
 
 
-def test_revisions_are_not_used_by_what_changes_nothing(tmp_path: Path) -> None:
+def test_noop_transaction_does_not_increase_revision(tmp_path: Path) -> None:
     store = Store(Backend(tmp_path / "kvorum.mdb"))
-    txn = store.write()
+    txn = store.begin_write()
     assert txn.delete_range(b"a", b"\x00") == 0
     assert store.rev == 1
     assert txn.end() == Revision(1)

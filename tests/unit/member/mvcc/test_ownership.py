@@ -11,170 +11,170 @@ import pytest
 from kvorum.common.bolt.reader import BoltFile
 from kvorum.common.types import LeaseID
 from kvorum.member.backend import Backend, Bucket
-from kvorum.member.backend.bucket import INDEX_OWNER
+from kvorum.member.backend.bucket import INDEX_OWNER_KEY
 from kvorum.member.backend.hash import hash_view
 from kvorum.member.mvcc import stored
 from kvorum.member.mvcc.store import Store
-from kvorum.member.snap.bolt_export import BoltExport
-from kvorum.member.snap.convert import write_bolt
+from kvorum.member.snap.bolt_export import BoltExporter
+from kvorum.member.snap.convert import export_view_to_bolt
 
 NO_LEASE = LeaseID(0)
 
 
-def opened(folder: Path) -> Store:
-    folder.mkdir(exist_ok=True)
-    store = Store(Backend(folder / "kvorum.mdb"))
+def open_store(data_dir: Path) -> Store:
+    data_dir.mkdir(exist_ok=True)
+    store = Store(Backend(data_dir / "kvorum.mdb"))
     store.restore()
     return store
 
 
-def put(store: Store, *keys: bytes) -> None:
+def put_keys(store: Store, *keys: bytes) -> None:
     for key in keys:
         store.put(key, b"of " + key, NO_LEASE)
     store.backend.commit_now()
 
 
-def write(store: Store) -> None:
+def flush_index(store: Store) -> None:
     """Have the index written."""
     store.backend.commit_now()
-    store.indexer.write_now()
+    store.index_manager.flush_blocking()
 
 
-def is_believed(folder: Path) -> bool:
+def is_index_trusted(data_dir: Path) -> bool:
     """Whether a start takes the index as it is. In any case its keys must be right."""
-    store = opened(folder)
-    believed = store.index.stored is not None
+    store = open_store(data_dir)
+    trusted = store.index.disk is not None
     assert sorted(store.index.range(b"\0", b"\0")) == [
         rev for rev, _ in store.backend.scan(Bucket.KEY)
     ]
     store.backend.close()
-    return believed
+    return trusted
 
 
-def move_index(source: Path, target: Path) -> None:
+def copy_index(source: Path, target: Path) -> None:
     shutil.copy(source / "index.mdb", target / "index.mdb")
 
 
-def test_two_databases_that_end_alike(tmp_path: Path) -> None:
+def test_index_of_database_with_same_last_record_is_rejected(tmp_path: Path) -> None:
     for name in ("x", "z"):
-        store = opened(tmp_path / name)
-        put(store, name.encode(), b"last")
-        write(store)
+        store = open_store(tmp_path / name)
+        put_keys(store, name.encode(), b"last")
+        flush_index(store)
         store.backend.close()
-    move_index(tmp_path / "x", tmp_path / "z")
-    assert not is_believed(tmp_path / "z")
-    assert is_believed(tmp_path / "x")
+    copy_index(tmp_path / "x", tmp_path / "z")
+    assert not is_index_trusted(tmp_path / "z")
+    assert is_index_trusted(tmp_path / "x")
 
 
 @pytest.mark.parametrize("restarted", ["both", "the copy"])
-def test_copies_that_went_on_by_themselves(tmp_path: Path, restarted: str) -> None:
+def test_index_of_diverged_database_is_rejected(tmp_path: Path, restarted: str) -> None:
     """They had the same id when they were copied, perhaps while a member was running."""
     first, copy = tmp_path / "first", tmp_path / "copy"
-    store = opened(first)
-    put(store, b"shared")
-    write(store)
+    store = open_store(first)
+    put_keys(store, b"shared")
+    flush_index(store)
     if restarted == "both":
         store.backend.close()
     shutil.copytree(first, copy)
     if restarted == "both":
-        store = opened(first)
-    put(store, b"x", b"last")
-    write(store)
+        store = open_store(first)
+    put_keys(store, b"x", b"last")
+    flush_index(store)
     store.backend.close()
-    other = opened(copy)
-    assert other.index.stored is not None
-    put(other, b"z", b"last")
-    write(other)
+    other = open_store(copy)
+    assert other.index.disk is not None
+    put_keys(other, b"z", b"last")
+    flush_index(other)
     other.backend.close()
     for source, target in ((first, copy), (copy, first)):
-        here = tmp_path / f"with the index of {source.name}"
-        shutil.copytree(target, here)
-        move_index(source, here)
-        assert not is_believed(here)
-        assert is_believed(target)
+        mixed_dir = tmp_path / f"with the index of {source.name}"
+        shutil.copytree(target, mixed_dir)
+        copy_index(source, mixed_dir)
+        assert not is_index_trusted(mixed_dir)
+        assert is_index_trusted(target)
 
 
-def crashed(folder: Path, name: str) -> Path:
+def copy_crash_state(data_dir: Path, name: str) -> Path:
     """What a start would find if the member died now."""
-    return Path(shutil.copytree(folder, folder.with_name(name)))
+    return Path(shutil.copytree(data_dir, data_dir.with_name(name)))
 
 
-@pytest.mark.parametrize("former", ["this release", "one without ids"])
-def test_a_start_that_dies_at_any_point(tmp_path: Path, former: str) -> None:
-    folder = tmp_path / "member"
-    store = opened(folder)
-    put(store, b"k")
-    write(store)
+@pytest.mark.parametrize("written_by", ["this release", "one without ids"])
+def test_index_stays_trusted_after_crash_during_startup(tmp_path: Path, written_by: str) -> None:
+    data_dir = tmp_path / "member"
+    store = open_store(data_dir)
+    put_keys(store, b"k")
+    flush_index(store)
     store.backend.close()
-    if former == "one without ids":
-        forget_ids(folder)
-    asyncio.run(die_at_each_point(folder))
+    if written_by == "one without ids":
+        remove_database_ids(data_dir)
+    asyncio.run(check_each_crash_point(data_dir))
 
 
-async def die_at_each_point(folder: Path) -> None:
-    store = Store(Backend(folder / "kvorum.mdb", loop=asyncio.get_running_loop()))
+async def check_each_crash_point(data_dir: Path) -> None:
+    store = Store(Backend(data_dir / "kvorum.mdb", loop=asyncio.get_running_loop()))
     store.restore()
-    assert store.index.stored is not None
-    states = [crashed(folder, "nothing is committed")]
+    assert store.index.disk is not None
+    states = [copy_crash_state(data_dir, "nothing is committed")]
     await store.backend.commit()
-    states.append(crashed(folder, "the database has its new id"))
-    await store.indexer.own()
-    states.append(crashed(folder, "the index has it, too"))
+    states.append(copy_crash_state(data_dir, "the database has its new id"))
+    await store.index_manager.commit_database_id()
+    states.append(copy_crash_state(data_dir, "the index has it, too"))
     store.put(b"more", b"", NO_LEASE)
-    await store.indexer.write()
-    states.append(crashed(folder, "the index was written"))
+    await store.index_manager.flush()
+    states.append(copy_crash_state(data_dir, "the index was written"))
     store.backend.close()
     # A leader sends its index first, and goes on meanwhile.
-    sent = crashed(states[-1], "received from a leader")
-    move_index(states[-2], sent)
+    sent = copy_crash_state(states[-1], "received from a leader")
+    copy_index(states[-2], sent)
     states.append(sent)
     for state in states:
-        assert is_believed(state), state.name
-        assert is_believed(state), f"{state.name}, at the next start"
+        assert is_index_trusted(state), state.name
+        assert is_index_trusted(state), f"{state.name}, at the next start"
 
 
-def forget_ids(folder: Path) -> None:
+def remove_database_ids(data_dir: Path) -> None:
     """Make both files look as a release without ids has left them."""
-    store = opened(folder)
-    store.backend.delete(Bucket.META, INDEX_OWNER)
-    file = store.backend.derived
-    file.write(lambda tables: tables[stored.META].delete([b"owner"]))
+    store = open_store(data_dir)
+    store.backend.delete(Bucket.META, INDEX_OWNER_KEY)
+    file = store.backend.index_file
+    file.write(lambda tables: tables[stored.META_TABLE].delete([b"owner"]))
     store.backend.close()
 
 
-def test_an_index_without_an_id_is_believed_only_once(tmp_path: Path) -> None:
+def test_index_without_id_is_rejected_once_database_has_id(tmp_path: Path) -> None:
     """By the database that has none either, after an upgrade."""
     for name in ("x", "z"):
-        store = opened(tmp_path / name)
-        put(store, name.encode(), b"last")
-        write(store)
+        store = open_store(tmp_path / name)
+        put_keys(store, name.encode(), b"last")
+        flush_index(store)
         store.backend.close()
-        forget_ids(tmp_path / name)
-    foreign = crashed(tmp_path / "z", "foreign")
+        remove_database_ids(tmp_path / name)
+    other_dir = copy_crash_state(tmp_path / "z", "foreign")
     asyncio.run(start_and_stop(tmp_path / "x"))
-    move_index(foreign, tmp_path / "x")
-    assert not is_believed(tmp_path / "x")
+    copy_index(other_dir, tmp_path / "x")
+    assert not is_index_trusted(tmp_path / "x")
 
 
-async def start_and_stop(folder: Path) -> None:
-    store = Store(Backend(folder / "kvorum.mdb", loop=asyncio.get_running_loop()))
+async def start_and_stop(data_dir: Path) -> None:
+    store = Store(Backend(data_dir / "kvorum.mdb", loop=asyncio.get_running_loop()))
     store.restore()
-    assert store.index.stored is not None
-    await store.indexer.own()
+    assert store.index.disk is not None
+    await store.index_manager.commit_database_id()
     store.backend.close()
 
 
-def test_hashes_and_files_for_etcd_have_no_id(tmp_path: Path) -> None:
-    store = opened(tmp_path / "x")
-    put(store, b"k")
+def test_database_id_is_excluded_from_hashes_and_bolt_exports(tmp_path: Path) -> None:
+    store = open_store(tmp_path / "x")
+    put_keys(store, b"k")
     with store.backend.read_view() as view:
-        assert view.get(Bucket.META, INDEX_OWNER)
+        assert view.get(Bucket.META, INDEX_OWNER_KEY)
         before = hash_view(view)
-        write_bolt(view, tmp_path / "written")
-        (tmp_path / "streamed").write_bytes(b"".join(BoltExport(view).pieces()))
+        export_view_to_bolt(view, tmp_path / "written")
+        (tmp_path / "streamed").write_bytes(b"".join(BoltExporter(view).iter_chunks()))
     for name in ("written", "streamed"):
         with BoltFile(tmp_path / name) as file:
-            assert INDEX_OWNER not in dict(file.items(Bucket.META.encode()))
+            assert INDEX_OWNER_KEY not in dict(file.items(Bucket.META.encode()))
     store.restore()
     store.backend.commit_now()
     with store.backend.read_view() as view:

@@ -6,52 +6,52 @@ import random
 
 import pytest
 
-from kvorum.member.mvcc.tree import FAN_OUT, LEAF_FILL, TreeSet, united
+from kvorum.member.mvcc.tree import FAN_OUT, INITIAL_LEAF_KEYS, TreeSet, add_sorted_keys
 
-INNER = LEAF_FILL * FAN_OUT
+KEYS_PER_INNER_NODE = INITIAL_LEAF_KEYS * FAN_OUT
 
 
 @pytest.mark.parametrize(
-    ("before", "more"),
+    ("initial", "added"),
     [
         (0, 0),
         (0, 1),
-        (0, LEAF_FILL),
-        (0, LEAF_FILL + 1),
-        (0, INNER),
-        (0, INNER + 1),
+        (0, INITIAL_LEAF_KEYS),
+        (0, INITIAL_LEAF_KEYS + 1),
+        (0, KEYS_PER_INNER_NODE),
+        (0, KEYS_PER_INNER_NODE + 1),
         (5, 0),
         (1000, 3),
-        (500, 5 * INNER),
+        (500, 5 * KEYS_PER_INNER_NODE),
     ],
 )
-def test_sets_are_united(before: int, more: int) -> None:
-    every = [b"%08d" % i for i in range(before + more)]
-    random.Random(before).shuffle(every)
-    members = TreeSet(every[:before])
-    members = united(members, sorted(every[before:]))
-    members._check()
-    assert list(members) == sorted(every)
-    assert list(members.keys(b"00000003", b"00000050", False, True)) == sorted(every)[3:50]
-    assert len(members.keys(b"00000003")) == max(0, len(every) - 3)
+def test_union_is_valid_sorted_set(initial: int, added: int) -> None:
+    all_keys = [b"%08d" % i for i in range(initial + added)]
+    random.Random(initial).shuffle(all_keys)
+    key_set = TreeSet(all_keys[:initial])
+    key_set = add_sorted_keys(key_set, sorted(all_keys[initial:]))
+    key_set._check()
+    assert list(key_set) == sorted(all_keys)
+    assert list(key_set.keys(b"00000003", b"00000050", False, True)) == sorted(all_keys)[3:50]
+    assert len(key_set.keys(b"00000003")) == max(0, len(all_keys) - 3)
 
 
-@pytest.mark.parametrize("size", [LEAF_FILL, INNER + LEAF_FILL])
-def test_a_set_that_was_made_can_be_changed(size: int) -> None:
-    members = united(TreeSet(), [b"%08d" % i for i in range(size)])
-    expected = set(members)
+@pytest.mark.parametrize("size", [INITIAL_LEAF_KEYS, KEYS_PER_INNER_NODE + INITIAL_LEAF_KEYS])
+def test_bulk_built_set_supports_add_and_remove(size: int) -> None:
+    key_set = add_sorted_keys(TreeSet(), [b"%08d" % i for i in range(size)])
+    expected = set(key_set)
     rng = random.Random(size)
     for _ in range(300):
         key = b"%08d" % rng.randrange(size + 10)
         if key in expected:
-            members.remove(key)
+            key_set.remove(key)
             expected.remove(key)
         else:
-            members.add(key)
+            key_set.add(key)
             expected.add(key)
-    members._check()
-    assert list(members) == sorted(expected)
+    key_set._check()
+    assert list(key_set) == sorted(expected)
     for key in sorted(expected):
-        members.remove(key)
-    members._check()
-    assert not members
+        key_set.remove(key)
+    key_set._check()
+    assert not key_set

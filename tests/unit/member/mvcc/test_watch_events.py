@@ -10,75 +10,82 @@ import pytest
 from kvorum.common import failpoint
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.mvcc.watch.hub import WatchLimits
-from tests.unit.member.mvcc.watch_kit import FakeStore, Kit, MakeKit, RealStore, brief, told
+from tests.unit.member.mvcc.watch_kit import (
+    FakeWatchStore,
+    HarnessFactory,
+    RealStoreAdapter,
+    WatchHarness,
+    format_all_events,
+    format_events,
+)
 
 NOPUT = pb.WatchCreateRequest.NOPUT
 
 
 @pytest.fixture(params=["fake", "real"])
-def make_kit(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[MakeKit]:
-    store = FakeStore() if request.param == "fake" else RealStore(tmp_path)
-    yield lambda limits=None: Kit(store, limits)
+def make_harness(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[HarnessFactory]:
+    store = FakeWatchStore() if request.param == "fake" else RealStoreAdapter(tmp_path)
+    yield lambda limits=None: WatchHarness(store, limits)
     store.close()
 
 
 @pytest.fixture
-def kit(make_kit: MakeKit) -> Kit:
-    return make_kit()
+def harness(make_harness: HarnessFactory) -> WatchHarness:
+    return make_harness()
 
 
-def test_a_batch_is_one_response_with_the_last_revision(kit: Kit) -> None:
-    client = kit.client()
-    client.opened(b"a", b"c")
-    kit.batch(
+def test_batch_is_sent_as_one_response_with_last_revision(harness: WatchHarness) -> None:
+    client = harness.new_client()
+    client.open_watch(b"a", b"c")
+    harness.write_batch(
         [(b"a", b"1"), (b"b", b"1")], [(b"x", b"1")], [(b"a", b"2")], [(b"a", None)], [(b"y", b"")]
     )
     (response,) = client.read()
-    assert brief(response) == ["put a=1@2", "put b=1@2", "put a=2@4", "del a@5"]
+    assert format_events(response) == ["put a=1@2", "put b=1@2", "put a=2@4", "del a@5"]
     assert response.header.revision == 6
     assert (response.watch_id, response.created, response.canceled) == (0, False, False)
 
 
-def test_changes_that_were_notified_already_are_refused(kit: Kit) -> None:
-    changes = kit.store.write((b"a", b"1"))
-    kit.hub.notify(changes)
+def test_duplicate_notify_is_rejected(harness: WatchHarness) -> None:
+    changes = harness.store.write((b"a", b"1"))
+    harness.hub.notify(changes)
     with pytest.raises(AssertionError, match="come after 2"):
-        kit.hub.notify(changes)
+        harness.hub.notify(changes)
 
 
-@pytest.mark.parametrize("behind", [False, True])
-def test_the_previous_pair_is_that_before_the_transaction(kit: Kit, behind: bool) -> None:
+@pytest.mark.parametrize("unsynced", [False, True])
+def test_prev_kv_is_value_before_transaction(harness: WatchHarness, unsynced: bool) -> None:
     """What is created again within it has none."""
-    client = kit.client()
-    if not behind:
-        client.opened(b"a", prev_kv=True)
-    kit.put(b"a", b"1")
-    kit.write((b"a", None), (b"a", b"2"))
-    kit.write((b"a", b"3"), (b"a", b"4"))
-    if behind:
-        client.opened(b"a", start_revision=2, prev_kv=True)
-        kit.settle()
+    client = harness.new_client()
+    if not unsynced:
+        client.open_watch(b"a", prev_kv=True)
+    harness.put(b"a", b"1")
+    harness.write((b"a", None), (b"a", b"2"))
+    harness.write((b"a", b"3"), (b"a", b"4"))
+    if unsynced:
+        client.open_watch(b"a", start_revision=2, prev_kv=True)
+        harness.sync_until_idle()
     created = ["put a=1@2", "del a@3 (1@2)", "put a=2@3"]
-    assert told(client.read()) == [*created, "put a=3@4 (2@3)", "put a=4@4 (2@3)"]
+    assert format_all_events(client.read()) == [*created, "put a=3@4 (2@3)", "put a=4@4 (2@3)"]
 
 
-def test_previous_pair_that_was_compacted_is_left_out(kit: Kit) -> None:
-    client = kit.client()
-    client.opened(b"a", prev_kv=True)
-    kit.put(b"a", b"1")
-    changes = kit.store.write((b"a", b"2")) + kit.store.write((b"a", b"3"))
-    kit.store.compact(4)
-    kit.hub.notify(changes)
-    assert told(client.read()) == ["put a=1@2", "put a=2@3", "put a=3@4"]
+def test_compacted_prev_kv_is_omitted(harness: WatchHarness) -> None:
+    client = harness.new_client()
+    client.open_watch(b"a", prev_kv=True)
+    harness.put(b"a", b"1")
+    changes = harness.store.write((b"a", b"2")) + harness.store.write((b"a", b"3"))
+    harness.store.compact(4)
+    harness.hub.notify(changes)
+    assert format_all_events(client.read()) == ["put a=1@2", "put a=2@3", "put a=3@4"]
 
 
-def test_watchers_of_one_place_and_id_share_the_very_bytes() -> None:
-    kit = Kit(FakeStore())
-    clients = [kit.client() for _ in range(3)]
+def test_watchers_with_same_range_and_id_share_encoded_response() -> None:
+    harness = WatchHarness(FakeWatchStore())
+    clients = [harness.new_client() for _ in range(3)]
     for client in clients:
         client.watch(b"a")
     clients[0].watch(b"a")
-    kit.put(b"a")
+    harness.put(b"a")
     first, second, third = (client.sink.sent[-1] for client in clients[::-1])
     assert first is second
     assert third != first, "another watch_id"
@@ -88,16 +95,16 @@ def test_watchers_of_one_place_and_id_share_the_very_bytes() -> None:
 # Sizes
 
 
-def sized(kit: Kit, sizes: list[int]) -> None:
+def put_sized_values(harness: WatchHarness, sizes: list[int]) -> None:
     """One revision per size, with a value of that many bytes each, as one batch."""
-    kit.batch(*([(b"k%d" % i, b"x" * size)] for i, size in enumerate(sizes)))
+    harness.write_batch(*([(b"k%d" % i, b"x" * size)] for i, size in enumerate(sizes)))
 
 
-def test_a_large_batch_is_cut_between_revisions(make_kit: MakeKit) -> None:
-    kit = make_kit(WatchLimits(response_bytes=1000))
-    client = kit.client()
-    client.opened(b"k", b"l")
-    sized(kit, [300, 300, 300, 300, 2500, 10, 10])
+def test_large_batch_is_split_between_revisions(make_harness: HarnessFactory) -> None:
+    harness = make_harness(WatchLimits(response_bytes=1000))
+    client = harness.new_client()
+    client.open_watch(b"k", b"l")
+    put_sized_values(harness, [300, 300, 300, 300, 2500, 10, 10])
     responses = client.read()
     assert [[e.kv.mod_revision for e in r.events] for r in responses] == [
         [2, 3, 4],
@@ -109,67 +116,67 @@ def test_a_large_batch_is_cut_between_revisions(make_kit: MakeKit) -> None:
     assert not any(r.fragment for r in responses)
 
 
-def test_events_of_one_revision_stay_together_however_large(make_kit: MakeKit) -> None:
-    kit = make_kit(WatchLimits(response_bytes=1000))
-    client = kit.client()
-    client.opened(b"", b"\0")
+def test_oversized_revision_is_not_split(make_harness: HarnessFactory) -> None:
+    harness = make_harness(WatchLimits(response_bytes=1000))
+    client = harness.new_client()
+    client.open_watch(b"", b"\0")
     large = [(b"k%d" % i, b"x" * 400) for i in range(10)]
-    kit.batch([(b"a", b"1")], large, [(b"b", b"1")])
+    harness.write_batch([(b"a", b"1")], large, [(b"b", b"1")])
     assert [len(r.events) for r in client.read()] == [1, 10, 1]
 
 
-def test_fragments_cut_one_revision_for_those_who_asked(make_kit: MakeKit) -> None:
-    kit = make_kit(WatchLimits(response_bytes=1000, fragment_bytes=1000))
-    asked, whole = kit.client(), kit.client()
-    asked.opened(b"k", b"l", fragment=True)
-    whole.opened(b"k", b"l")
-    kit.write(*((b"k%d" % i, b"x" * 400) for i in range(5)))
-    assert [len(r.events) for r in whole.read()] == [5]
-    responses = asked.read()
+def test_revision_is_fragmented_only_on_request(make_harness: HarnessFactory) -> None:
+    harness = make_harness(WatchLimits(response_bytes=1000, fragment_bytes=1000))
+    fragmented, unfragmented = harness.new_client(), harness.new_client()
+    fragmented.open_watch(b"k", b"l", fragment=True)
+    unfragmented.open_watch(b"k", b"l")
+    harness.write(*((b"k%d" % i, b"x" * 400) for i in range(5)))
+    assert [len(r.events) for r in unfragmented.read()] == [5]
+    responses = fragmented.read()
     assert [(len(r.events), r.fragment) for r in responses] == [(2, True), (2, True), (1, False)]
-    kit.put(b"k0")
-    (small,) = asked.read()
+    harness.put(b"k0")
+    (small,) = fragmented.read()
     assert not small.fragment
 
 
-def test_the_cut_respects_what_filters_leave(make_kit: MakeKit) -> None:
-    kit = make_kit(WatchLimits(response_bytes=1000))
-    client = kit.client()
-    client.opened(b"k", b"l", filters=[NOPUT])
-    sized(kit, [600, 600])
-    kit.batch([(b"k0", None)], [(b"k9", b"x" * 2000)], [(b"k1", None)])
-    assert [brief(r) for r in client.read()] == [["del k0@4", "del k1@6"]]
+def test_filtered_events_do_not_count_toward_size_limit(make_harness: HarnessFactory) -> None:
+    harness = make_harness(WatchLimits(response_bytes=1000))
+    client = harness.new_client()
+    client.open_watch(b"k", b"l", filters=[NOPUT])
+    put_sized_values(harness, [600, 600])
+    harness.write_batch([(b"k0", None)], [(b"k9", b"x" * 2000)], [(b"k1", None)])
+    assert [format_events(r) for r in client.read()] == [["del k0@4", "del k1@6"]]
 
 
 # A sink that fills up
 
 
-def test_fragments_meet_a_full_sink_between_responses(make_kit: MakeKit) -> None:
-    kit = make_kit(WatchLimits(response_bytes=1000, fragment_bytes=1000))
-    client = kit.client(room=2)
+def test_fragmented_responses_survive_backpressure(make_harness: HarnessFactory) -> None:
+    harness = make_harness(WatchLimits(response_bytes=1000, fragment_bytes=1000))
+    client = harness.new_client(capacity=2)
     client.watch(b"k", b"l", fragment=True)
-    many = [(b"k%d" % i, b"x" * 400) for i in range(4)]
-    kit.batch(many, many)
+    ops = [(b"k%d" % i, b"x" * 400) for i in range(4)]
+    harness.write_batch(ops, ops)
     responses = client.read()
-    kit.settle()
+    harness.sync_until_idle()
     responses += client.read()
-    marks = [(r.events[0].kv.mod_revision, r.fragment) for r in responses[1:]]
-    assert marks == [(2, True), (2, False), (3, True), (3, False)]
+    fragments = [(r.events[0].kv.mod_revision, r.fragment) for r in responses[1:]]
+    assert fragments == [(2, True), (2, False), (3, True), (3, False)]
 
 
-def test_the_failpoint_stands_before_every_response(kit: Kit) -> None:
-    client = kit.client()
-    client.opened(b"a")
-    client.opened(b"b", start_revision=2)
+def test_failpoint_fires_before_every_event_response(harness: WatchHarness) -> None:
+    client = harness.new_client()
+    client.open_watch(b"a")
+    client.open_watch(b"b", start_revision=2)
     failpoint.enable("beforeSendWatchResponse", "print")
     try:
-        kit.batch([(b"a", b"1")], [(b"b", b"1")])
-        kit.put(b"c")
-        late = kit.client()
-        late.opened(b"a", start_revision=2)
-        kit.settle()
-        hits = int(failpoint.status("beforeSendWatchResponse")[1])
+        harness.write_batch([(b"a", b"1")], [(b"b", b"1")])
+        harness.put(b"c")
+        late_client = harness.new_client()
+        late_client.open_watch(b"a", start_revision=2)
+        harness.sync_until_idle()
+        hits = int(failpoint.get_failpoint_status("beforeSendWatchResponse")[1])
     finally:
         failpoint.disable_all()
     assert hits == 3
-    assert told(client.read()) == ["put a=1@2", "put b=1@3"]
+    assert format_all_events(client.read()) == ["put a=1@2", "put b=1@3"]

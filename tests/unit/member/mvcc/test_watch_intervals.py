@@ -8,64 +8,64 @@ import pytest
 
 from kvorum.member.mvcc.watch.intervals import IntervalMap
 
-Range = tuple[bytes, bytes]
+KeyRange = tuple[bytes, bytes]
 
 
-def holds(span: Range, key: bytes) -> bool:
+def contains_key(span: KeyRange, key: bytes) -> bool:
     return span[0] <= key and (not span[1] or key < span[1])
 
 
-def filled(*spans: Range) -> IntervalMap[Range]:
-    intervals: IntervalMap[Range] = IntervalMap()
+def build_interval_map(*spans: KeyRange) -> IntervalMap[KeyRange]:
+    intervals: IntervalMap[KeyRange] = IntervalMap()
     for span in spans:
         intervals.add(*span, span)
     return intervals
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_agrees_with_a_plain_list(seed: int) -> None:
+def test_lookup_matches_linear_search(seed: int) -> None:
     rng = random.Random(seed)
-    intervals: IntervalMap[Range] = IntervalMap()
-    known: set[Range] = set()
+    intervals: IntervalMap[KeyRange] = IntervalMap()
+    model: set[KeyRange] = set()
     letters = b"abcdefgh"[: rng.randrange(2, 9)]
 
-    def key() -> bytes:
+    def make_random_key() -> bytes:
         return bytes(rng.choices(letters, k=rng.randrange(1, 4)))
 
     for _ in range(600):
-        if known and rng.random() < 0.45:
-            span = rng.choice(sorted(known))
-            known.remove(span)
+        if model and rng.random() < 0.45:
+            span = rng.choice(sorted(model))
+            model.remove(span)
             intervals.remove(*span)
         else:
-            start, end = key(), rng.choice([key(), b""])
-            if (end and start >= end) or (start, end) in known:
+            start, end = make_random_key(), rng.choice([make_random_key(), b""])
+            if (end and start >= end) or (start, end) in model:
                 continue
-            known.add((start, end))
+            model.add((start, end))
             intervals.add(start, end, (start, end))
-        probe = key()
-        assert sorted(intervals.stab(probe)) == sorted(s for s in known if holds(s, probe))
+        probe = make_random_key()
+        assert sorted(intervals.stab(probe)) == sorted(s for s in model if contains_key(s, probe))
 
 
-def test_a_look_up_visits_few_of_many_disjoint_ranges() -> None:
+def test_lookup_among_disjoint_ranges_needs_few_comparisons() -> None:
     count = 4096
     spans = [(b"%05d/" % i, b"%05d0" % i) for i in range(count)]
-    intervals = filled(*spans)  # in order: the worst case of a tree without balance
+    intervals = build_interval_map(*spans)  # in order: the worst case of a tree without balance
 
-    compared = 0
+    comparisons = 0
 
-    class Probe(bytes):
+    class CountingKey(bytes):
         """A key that counts what it is compared with."""
 
         def __lt__(self, other: bytes) -> bool:
-            nonlocal compared
-            compared += 1
+            nonlocal comparisons
+            comparisons += 1
             return bytes(self) < other
 
         def __ge__(self, other: bytes) -> bool:
-            nonlocal compared
-            compared += 1
+            nonlocal comparisons
+            comparisons += 1
             return bytes(self) >= other
 
-    assert intervals.stab(Probe(b"02048/x")) == [spans[2048]]
-    assert 0 < compared < 200
+    assert intervals.stab(CountingKey(b"02048/x")) == [spans[2048]]
+    assert 0 < comparisons < 200

@@ -16,15 +16,21 @@ import pytest
 
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import mvccpb
-from kvorum.member.mvcc.revision import main_of
-from kvorum.member.mvcc.watch.hub import Change, WatchLimits
+from kvorum.member.mvcc.revision import main_revision
+from kvorum.member.mvcc.watch.hub import KeyChange, WatchLimits
 from kvorum.member.mvcc.watch.types import WatcherState
-from tests.harness.seeds import for_seeds
-from tests.unit.member.mvcc.watch_kit import Client, FakeStore, Kit, Op, RealStore
+from tests.harness.seeds import parametrize_seeds
+from tests.unit.member.mvcc.watch_kit import (
+    FakeWatchClient,
+    FakeWatchStore,
+    RealStoreAdapter,
+    WatchHarness,
+    WriteOp,
+)
 
 KEYS = [b"a", b"b", b"ba", b"c", b"d/1", b"d/2", b"e"]
-SPANS = [(b"a", b""), (b"b", b""), (b"b", b"c"), (b"d/", b"d0"), (b"c", b"\0"), (b"", b"\0")]
-LIMITS = WatchLimits(
+WATCH_RANGES = [(b"a", b""), (b"b", b""), (b"b", b"c"), (b"d/", b"d0"), (b"c", b"\0"), (b"", b"\0")]
+SMALL_LIMITS = WatchLimits(
     response_bytes=400,
     fragment_bytes=300,
     slice_changes=5,
@@ -33,12 +39,12 @@ LIMITS = WatchLimits(
     unblock_watchers=2,
 )
 
-Told = tuple[int, bytes, bytes | None]
+ModelEvent = tuple[int, bytes, bytes | None]
 """Revision, key, value (None: deleted)."""
 
 
 @dataclass(slots=True)
-class Expectation:
+class ModelWatch:
     """What one watch asked for, and what it was told so far."""
 
     span: tuple[bytes, bytes]
@@ -46,68 +52,68 @@ class Expectation:
     filters: list[int]
     prev_kv: bool
     fragment: bool
-    told: list[Told] = field(default_factory=list)
+    received: list[ModelEvent] = field(default_factory=list)
     last_rev: int = 0
-    promised: int = 0
+    progress_rev: int = 0
     open_fragment: bool = False
-    live: bool = False  # created, as far as the client has read, and not compacted
+    active: bool = False  # created, as far as the client has read, and not compacted
 
-    def wants(self, event: Told) -> bool:
+    def matches_event(self, event: ModelEvent) -> bool:
         rev, key, value = event
         low, end = self.span[0] or b"\0", self.span[1]
         inside = key == low if not end else low <= key and (end == b"\0" or key < end)
         return rev >= self.start and inside and (0 if value is not None else 1) not in self.filters
 
 
-class Model:
+class WatchModelChecker:
     """The history, one client with some watches, and the checks on what it is told."""
 
-    def __init__(self, kit: Kit, rng: random.Random) -> None:
-        self.kit = kit
+    def __init__(self, harness: WatchHarness, rng: random.Random) -> None:
+        self.harness = harness
         self.rng = rng
-        self.history: list[Told] = []
-        self.before: dict[tuple[int, bytes], tuple[int, bytes]] = {}
-        self.live: dict[bytes, tuple[int, bytes]] = {}
-        self.unnotified: list[Change] = []
-        self.clients = [self._client() for _ in range(4)]
+        self.history: list[ModelEvent] = []
+        self.prev_kvs: dict[tuple[int, bytes], tuple[int, bytes]] = {}
+        self.current_kvs: dict[bytes, tuple[int, bytes]] = {}
+        self.unnotified: list[KeyChange] = []
+        self.clients = [self._make_client() for _ in range(4)]
         self.resumed = 0
 
-    def _client(self) -> tuple[Client, dict[int, Expectation]]:
-        return self.kit.client(room=self.rng.choice([None, 2, 3, 8])), {}
+    def _make_client(self) -> tuple[FakeWatchClient, dict[int, ModelWatch]]:
+        return self.harness.new_client(capacity=self.rng.choice([None, 2, 3, 8])), {}
 
     # Steps
 
-    def write(self) -> None:
+    def write_random_txn(self) -> None:
         ops: dict[bytes, bytes | None] = {}
         for key in self.rng.sample(KEYS, self.rng.choice([1, 1, 1, 2, 5])):
             value = self.rng.randbytes(self.rng.choice([0, 3, 30, 150])).hex().encode()
             ops[key] = None if self.rng.random() < 0.3 else value
-        self._record(list(ops.items()))
+        self._apply_and_record(list(ops.items()))
         if self.rng.random() < 0.6:
-            self.notify()
+            self.notify_hub()
 
-    def _record(self, ops: list[Op]) -> None:
-        changes = self.kit.store.write(*ops)
+    def _apply_and_record(self, ops: list[WriteOp]) -> None:
+        changes = self.harness.store.write(*ops)
         values = dict(ops)
         for change in changes:
-            rev, key = main_of(change[0]), change[1]
+            rev, key = main_revision(change[0]), change[1]
             value = values[key]
             self.history.append((rev, key, value))
-            if key in self.live:
-                self.before[rev, key] = self.live.pop(key)
+            if key in self.current_kvs:
+                self.prev_kvs[rev, key] = self.current_kvs.pop(key)
             if value is not None:
-                self.live[key] = rev, value
+                self.current_kvs[key] = rev, value
         self.unnotified += changes
 
-    def notify(self) -> None:
-        self.kit.hub.notify(self.unnotified)
+    def notify_hub(self) -> None:
+        self.harness.hub.notify(self.unnotified)
         self.unnotified = []
 
-    def watch(self) -> None:
-        rev = self.kit.store.source.rev
-        self._open(
-            Expectation(
-                span=self.rng.choice(SPANS),
+    def open_random_watch(self) -> None:
+        rev = self.harness.store.source.rev
+        self._open_watch(
+            ModelWatch(
+                span=self.rng.choice(WATCH_RANGES),
                 start=self.rng.choice([0, 0, rev, rev + 1, rev + 3, self.rng.randint(1, rev)]),
                 filters=self.rng.choice([[], [], [0], [1]]),
                 prev_kv=self.rng.random() < 0.3,
@@ -115,166 +121,172 @@ class Model:
             )
         )
 
-    def _open(self, wish: Expectation) -> None:
+    def _open_watch(self, watch: ModelWatch) -> None:
         client, watches = self.rng.choice(self.clients)
         sent = len(client.sink.sent)
         client.watch(
-            *wish.span,
-            start_revision=wish.start,
-            filters=wish.filters,
-            prev_kv=wish.prev_kv,
-            fragment=wish.fragment,
+            *watch.span,
+            start_revision=watch.start,
+            filters=watch.filters,
+            prev_kv=watch.prev_kv,
+            fragment=watch.fragment,
             progress_notify=self.rng.random() < 0.5,
         )
         created = pb.WatchResponse.FromString(client.sink.sent[sent])
         assert created.created
         assert not created.canceled
-        wish.start = wish.start or created.header.revision + 1
-        watches[created.watch_id] = wish
+        watch.start = watch.start or created.header.revision + 1
+        watches[created.watch_id] = watch
 
-    def cancel(self) -> None:
+    def cancel_random_watch(self) -> None:
         client, watches = self.rng.choice(self.clients)
         if watches:
             client.cancel(self.rng.choice(sorted(watches)))
 
-    def hang_up(self) -> None:
+    def disconnect_and_resume(self) -> None:
         """A call breaks off; the client resumes its watches behind what it has read of each."""
         i = self.rng.randrange(len(self.clients))
         client, watches = self.clients[i]
         client.stream.close()
-        self.clients[i] = self._client()
+        self.clients[i] = self._make_client()
         for old in watches.values():
-            if not old.live:
+            if not old.active:
                 continue
             if old.open_fragment:  # the revision was not complete: it is asked for again
-                old.told = [e for e in old.told if e[0] != old.last_rev]
+                old.received = [e for e in old.received if e[0] != old.last_rev]
                 old.last_rev -= 1
-            start = max(old.start, old.last_rev + 1, old.promised + 1)
-            self.check(old, start - 1)
-            self._open(Expectation(old.span, start, old.filters, old.prev_kv, old.fragment))
+            start = max(old.start, old.last_rev + 1, old.progress_rev + 1)
+            self.assert_complete_up_to(old, start - 1)
+            self._open_watch(ModelWatch(old.span, start, old.filters, old.prev_kv, old.fragment))
             self.resumed += 1
 
     def compact(self) -> None:
-        source = self.kit.store.source
+        source = self.harness.store.source
         low = max(source.compact_rev + 1, 1)
-        if low <= self.kit.hub.rev and self.rng.random() < 0.3:
-            self.kit.store.compact(self.rng.randint(low, self.kit.hub.rev))
+        if low <= self.harness.hub.rev and self.rng.random() < 0.3:
+            self.harness.store.compact(self.rng.randint(low, self.harness.hub.rev))
 
-    def read(self) -> None:
+    def read_responses(self) -> None:
         client, watches = self.rng.choice(self.clients)
         for response in client.read():
-            self._take(watches, response)
+            self._handle_response(watches, response)
 
-    def progress(self) -> None:
+    def request_progress(self) -> None:
         client, _ = self.rng.choice(self.clients)
         states = {watcher.state for watcher in client.stream.watchers.values()}
-        due = states - {WatcherState.COMPACTED} == {WatcherState.SYNCED} and client.sink.writable()
+        expects_response = (
+            states - {WatcherState.COMPACTED} == {WatcherState.SYNCED} and client.sink.writable()
+        )
         sent = len(client.sink.sent)
-        client.ask_progress()
-        assert len(client.sink.sent) - sent == due
+        client.request_progress()
+        assert len(client.sink.sent) - sent == expects_response
 
-    def tick(self) -> None:
-        self.kit.hub.tick(self.kit.hub._now + self.rng.choice([10.0, 700.0]))
+    def advance_time(self) -> None:
+        self.harness.hub.send_due_progress(self.harness.hub._now + self.rng.choice([10.0, 700.0]))
 
-    def sync(self) -> None:
-        self.kit.hub.sync_step()
+    def run_sync_step(self) -> None:
+        self.harness.hub.sync_step()
 
     # Checks
 
-    def _take(self, watches: dict[int, Expectation], response: pb.WatchResponse) -> None:
+    def _handle_response(self, watches: dict[int, ModelWatch], response: pb.WatchResponse) -> None:
         id, rev = response.watch_id, response.header.revision
         if response.created:
-            watches[id].live = True
+            watches[id].active = True
         elif response.compact_revision:
-            watches[id].live = False
+            watches[id].active = False
             assert watches[id].start < response.compact_revision
             assert watches[id].last_rev < response.compact_revision
         elif response.canceled:
             del watches[id]
         elif response.events:
-            self._events(watches[id], response)
+            self._check_events(watches[id], response)
         else:
             for watch in watches.values() if id == -1 else [watches[id]]:
-                if watch.live:
-                    watch.promised = max(watch.promised, rev)
-                    self.check(watch, rev)
+                if watch.active:
+                    watch.progress_rev = max(watch.progress_rev, rev)
+                    self.assert_complete_up_to(watch, rev)
 
-    def _events(self, watch: Expectation, response: pb.WatchResponse) -> None:
+    def _check_events(self, watch: ModelWatch, response: pb.WatchResponse) -> None:
         first, last = (response.events[i].kv.mod_revision for i in (0, -1))
         if watch.open_fragment:
             assert first >= watch.last_rev
         else:
             assert first > watch.last_rev, "a revision in two responses"
-        assert first > watch.promised, "an event from before a progress notice"
+        assert first > watch.progress_rev, "an event from before a progress notice"
         assert last <= response.header.revision
         for event in response.events:
-            self._event(watch, event)
+            self._record_event(watch, event)
         watch.last_rev = last
         watch.open_fragment = response.fragment
         if not response.fragment:
             # The header has a newer revision while the watch reads history: it promises nothing.
-            self.check(watch, last)
+            self.assert_complete_up_to(watch, last)
 
-    def _event(self, watch: Expectation, event: mvccpb.Event) -> None:
+    def _record_event(self, watch: ModelWatch, event: mvccpb.Event) -> None:
         kv, deleted = event.kv, event.type == mvccpb.Event.DELETE
-        watch.told.append((kv.mod_revision, kv.key, None if deleted else kv.value))
+        watch.received.append((kv.mod_revision, kv.key, None if deleted else kv.value))
         if event.HasField("prev_kv"):
             assert watch.prev_kv
             prev = event.prev_kv.mod_revision, event.prev_kv.value
-            assert prev == self.before[kv.mod_revision, kv.key]
-        elif watch.prev_kv and (kv.mod_revision, kv.key) in self.before:
-            assert kv.mod_revision - 1 <= self.kit.store.source.compact_rev
+            assert prev == self.prev_kvs[kv.mod_revision, kv.key]
+        elif watch.prev_kv and (kv.mod_revision, kv.key) in self.prev_kvs:
+            assert kv.mod_revision - 1 <= self.harness.store.source.compact_rev
 
-    def check(self, watch: Expectation, rev: int) -> None:
+    def assert_complete_up_to(self, watch: ModelWatch, rev: int) -> None:
         """The watch was told everything it asked for, up to ``rev``."""
-        assert watch.told == [e for e in self.history if e[0] <= rev and watch.wants(e)]
+        assert watch.received == [e for e in self.history if e[0] <= rev and watch.matches_event(e)]
 
-    def finish(self) -> None:
+    def drain_and_check(self) -> None:
         """Everybody reads on, and gets everything."""
         if self.unnotified:
-            self.notify()
+            self.notify_hub()
         for _ in range(500):
-            self.kit.settle()
+            self.harness.sync_until_idle()
             for client, watches in self.clients:
                 for response in client.read():
-                    self._take(watches, response)
-            if not self.kit.hub.slow_watcher_total:
+                    self._handle_response(watches, response)
+            if not self.harness.hub.slow_watcher_total:
                 break
         else:
             raise AssertionError("somebody never caught up")
         for _client, watches in self.clients:
             for watch in watches.values():
-                if watch.live:
-                    self.check(watch, self.kit.hub.rev)
+                if watch.active:
+                    self.assert_complete_up_to(watch, self.harness.hub.rev)
 
 
-STEPS = {
-    Model.write: 40,
-    Model.watch: 8,
-    Model.cancel: 3,
-    Model.hang_up: 1,
-    Model.compact: 2,
-    Model.read: 20,
-    Model.progress: 4,
-    Model.tick: 3,
-    Model.sync: 25,
+OPERATION_WEIGHTS = {
+    WatchModelChecker.write_random_txn: 40,
+    WatchModelChecker.open_random_watch: 8,
+    WatchModelChecker.cancel_random_watch: 3,
+    WatchModelChecker.disconnect_and_resume: 1,
+    WatchModelChecker.compact: 2,
+    WatchModelChecker.read_responses: 20,
+    WatchModelChecker.request_progress: 4,
+    WatchModelChecker.advance_time: 3,
+    WatchModelChecker.run_sync_step: 25,
 }
 
 
 @pytest.fixture(params=["fake", "real"])
-def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[FakeStore | RealStore]:
-    store = FakeStore() if request.param == "fake" else RealStore(tmp_path)
+def store(
+    request: pytest.FixtureRequest, tmp_path: Path
+) -> Iterator[FakeWatchStore | RealStoreAdapter]:
+    store = FakeWatchStore() if request.param == "fake" else RealStoreAdapter(tmp_path)
     yield store
     store.close()
 
 
-@for_seeds(6)
-def test_watches_keep_their_promises(store: FakeStore | RealStore, seed: int) -> None:
+@parametrize_seeds(6)
+def test_watch_guarantees_hold_under_random_operations(
+    store: FakeWatchStore | RealStoreAdapter, seed: int
+) -> None:
     rng = random.Random(seed)
-    model = Model(Kit(store, LIMITS), rng)
-    steps = list(STEPS)
-    for step in rng.choices(steps, weights=[STEPS[s] for s in steps], k=600):
+    model = WatchModelChecker(WatchHarness(store, SMALL_LIMITS), rng)
+    steps = list(OPERATION_WEIGHTS)
+    for step in rng.choices(steps, weights=[OPERATION_WEIGHTS[s] for s in steps], k=600):
         step(model)
-    model.finish()
+    model.drain_and_check()
     assert len(model.history) > 100
     assert model.resumed > 0

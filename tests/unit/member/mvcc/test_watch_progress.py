@@ -5,105 +5,105 @@ from __future__ import annotations
 import pytest
 
 from kvorum.member.mvcc.watch.hub import WatchLimits
-from tests.unit.member.mvcc.watch_kit import Client, FakeStore, Kit
+from tests.unit.member.mvcc.watch_kit import FakeWatchClient, FakeWatchStore, WatchHarness
 
-INTERVAL = 600.0
-LONGEST = INTERVAL * 1.1
+INTERVAL_SECONDS = 600.0
+MAX_INTERVAL_SECONDS = INTERVAL_SECONDS * 1.1
 
 
 @pytest.fixture
-def kit() -> Kit:
-    return Kit(FakeStore())
+def harness() -> WatchHarness:
+    return WatchHarness(FakeWatchStore())
 
 
-def notices(client: Client) -> list[tuple[int, int]]:
+def read_progress(client: FakeWatchClient) -> list[tuple[int, int]]:
     """(watch id, revision) of responses without anything else in them."""
     responses = client.read()
     assert not any(r.created or r.canceled for r in responses)
     return [(r.watch_id, r.header.revision) for r in responses if not r.events]
 
 
-def test_a_quiet_watch_is_told_the_revision_every_interval(kit: Kit) -> None:
-    client = kit.client()
-    client.opened(b"a", progress_notify=True)
-    client.opened(b"a")
-    kit.put(b"x")
-    kit.hub.tick(INTERVAL - 1)
-    assert notices(client) == []
-    kit.hub.tick(LONGEST)
-    kit.put(b"x")
-    kit.hub.tick(LONGEST + 1)
-    assert notices(client) == [(0, 2)]
-    kit.hub.tick(2 * LONGEST)
-    assert notices(client) == [(0, 3)]
+def test_idle_watch_gets_progress_every_interval(harness: WatchHarness) -> None:
+    client = harness.new_client()
+    client.open_watch(b"a", progress_notify=True)
+    client.open_watch(b"a")
+    harness.put(b"x")
+    harness.hub.send_due_progress(INTERVAL_SECONDS - 1)
+    assert read_progress(client) == []
+    harness.hub.send_due_progress(MAX_INTERVAL_SECONDS)
+    harness.put(b"x")
+    harness.hub.send_due_progress(MAX_INTERVAL_SECONDS + 1)
+    assert read_progress(client) == [(0, 2)]
+    harness.hub.send_due_progress(2 * MAX_INTERVAL_SECONDS)
+    assert read_progress(client) == [(0, 3)]
 
 
-@pytest.mark.parametrize("how", ["present", "history", "large"])
-def test_events_stand_in_for_a_notice(how: str) -> None:
-    limits = WatchLimits(response_bytes=10) if how == "large" else None
-    kit = Kit(FakeStore(), limits)
-    client = kit.client()
-    if how == "history":
-        kit.put(b"a")
-        client.opened(b"a", progress_notify=True, start_revision=2)
-        kit.settle()
+@pytest.mark.parametrize("delivery", ["present", "history", "large"])
+def test_events_suppress_next_progress_notification(delivery: str) -> None:
+    limits = WatchLimits(response_bytes=10) if delivery == "large" else None
+    harness = WatchHarness(FakeWatchStore(), limits)
+    client = harness.new_client()
+    if delivery == "history":
+        harness.put(b"a")
+        client.open_watch(b"a", progress_notify=True, start_revision=2)
+        harness.sync_until_idle()
     else:
-        client.opened(b"a", progress_notify=True)
-        kit.batch([(b"a", b"1")], [(b"a", b"2")])
-    kit.hub.tick(LONGEST)
-    assert notices(client) == []
-    kit.hub.tick(2 * LONGEST)
-    assert notices(client) == [(0, kit.hub.rev)]
+        client.open_watch(b"a", progress_notify=True)
+        harness.write_batch([(b"a", b"1")], [(b"a", b"2")])
+    harness.hub.send_due_progress(MAX_INTERVAL_SECONDS)
+    assert read_progress(client) == []
+    harness.hub.send_due_progress(2 * MAX_INTERVAL_SECONDS)
+    assert read_progress(client) == [(0, harness.hub.rev)]
 
 
-def test_no_notice_before_the_start_revision_or_while_behind(kit: Kit) -> None:
-    client = kit.client(room=5)
+def test_future_and_unsynced_watches_get_no_progress(harness: WatchHarness) -> None:
+    client = harness.new_client(capacity=5)
     client.watch(b"a", start_revision=10, progress_notify=True)
-    kit.put(b"b")
+    harness.put(b"b")
     client.watch(b"b", start_revision=2, progress_notify=True)
-    kit.hub.tick(LONGEST)
+    harness.hub.send_due_progress(MAX_INTERVAL_SECONDS)
     assert [r.created for r in client.read()] == [True, True]
     client.watch(b"c", progress_notify=True)
-    client.sink.room = 1
-    kit.put(b"c")
-    kit.hub.tick(2 * LONGEST)
+    client.sink.capacity = 1
+    harness.put(b"c")
+    harness.hub.send_due_progress(2 * MAX_INTERVAL_SECONDS)
     assert [r.created for r in client.read()] == [True]
 
 
-def test_a_full_sink_gets_no_notice(kit: Kit) -> None:
-    client = kit.client(room=1)
+def test_progress_is_skipped_while_sink_is_full(harness: WatchHarness) -> None:
+    client = harness.new_client(capacity=1)
     client.watch(b"a", progress_notify=True)
-    kit.hub.tick(LONGEST)
+    harness.hub.send_due_progress(MAX_INTERVAL_SECONDS)
     assert len(client.sink.sent) == 1
     client.read()
-    kit.hub.tick(2 * LONGEST)
-    assert notices(client) == [(0, 1)]
+    harness.hub.send_due_progress(2 * MAX_INTERVAL_SECONDS)
+    assert read_progress(client) == [(0, 1)]
 
 
-def test_notices_come_at_the_interval_and_up_to_a_tenth_later(kit: Kit) -> None:
-    client = kit.client()
+def test_progress_interval_has_ten_percent_jitter(harness: WatchHarness) -> None:
+    client = harness.new_client()
     for _ in range(320):
         client.watch(b"a", progress_notify=True)
     client.read()
     counts = []
     for step in range(11):
-        kit.hub.tick(INTERVAL + step * INTERVAL / 100)
-        counts.append(len(notices(client)))
+        harness.hub.send_due_progress(INTERVAL_SECONDS + step * INTERVAL_SECONDS / 100)
+        counts.append(len(read_progress(client)))
     assert sum(counts) == 320
     assert max(counts) < 100, f"spread over the tenth: {counts}"
 
 
-def test_notices_of_one_tick_are_bounded() -> None:
-    kit = Kit(FakeStore(), WatchLimits(progress_notices=10))
-    client = kit.client()
+def test_progress_notifications_per_tick_are_limited() -> None:
+    harness = WatchHarness(FakeWatchStore(), WatchLimits(progress_per_tick=10))
+    client = harness.new_client()
     for _ in range(100):
         client.watch(b"a", progress_notify=True)
     client.read()
     seen: list[int] = []
     for _ in range(10):
-        assert kit.hub.tick(LONGEST) == 0, "the rest at once"
-        found = notices(client)
-        assert len(found) == 10
-        seen += [id for id, _ in found]
+        assert harness.hub.send_due_progress(MAX_INTERVAL_SECONDS) == 0, "the rest at once"
+        notifications = read_progress(client)
+        assert len(notifications) == 10
+        seen += [id for id, _ in notifications]
     assert sorted(seen) == list(range(100)), "each once"
-    assert kit.hub.tick(LONGEST) == 1.0
+    assert harness.hub.send_due_progress(MAX_INTERVAL_SECONDS) == 1.0

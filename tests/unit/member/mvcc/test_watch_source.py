@@ -8,36 +8,38 @@ from pathlib import Path
 import pytest
 
 from kvorum.common.types import Revision
-from kvorum.member.mvcc.revision import is_tombstone, main_of
-from tests.unit.member.mvcc.watch_kit import RealStore
+from kvorum.member.mvcc.revision import is_tombstone, main_revision
+from tests.unit.member.mvcc.watch_kit import RealStoreAdapter
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Iterator[RealStore]:
-    store = RealStore(tmp_path)
+def store(tmp_path: Path) -> Iterator[RealStoreAdapter]:
+    store = RealStoreAdapter(tmp_path)
     yield store
     store.close()
 
 
-def revs(store: RealStore, first: int, last: int) -> list[int]:
-    return [main_of(c[0]) for c in store.source.history(Revision(first), Revision(last))]
+def read_history_revisions(store: RealStoreAdapter, first: int, last: int) -> list[int]:
+    return [main_revision(c[0]) for c in store.source.history(Revision(first), Revision(last))]
 
 
 @pytest.mark.parametrize("count", [0, 1, 20])
 @pytest.mark.parametrize("committed", [0, 10, 20])
-def test_history_is_complete_wherever_it_is(store: RealStore, count: int, committed: int) -> None:
+def test_history_includes_committed_and_buffered_writes(
+    store: RealStoreAdapter, count: int, committed: int
+) -> None:
     for i in range(count):
         store.write((b"a", b"v"))
         if i + 1 == committed:
             store.backend.commit_now()
     last = count + 1
-    assert revs(store, 1, last) == list(range(2, last + 1))
-    assert revs(store, last, last) == ([last] if count else [])
-    assert revs(store, 3, last - 1) == list(range(3, last))
-    assert revs(store, last + 1, last + 9) == []
+    assert read_history_revisions(store, 1, last) == list(range(2, last + 1))
+    assert read_history_revisions(store, last, last) == ([last] if count else [])
+    assert read_history_revisions(store, 3, last - 1) == list(range(3, last))
+    assert read_history_revisions(store, last + 1, last + 9) == []
 
 
-def test_history_names_key_record_and_deletion(store: RealStore) -> None:
+def test_history_reports_keys_records_and_tombstones(store: RealStoreAdapter) -> None:
     written = store.write((b"k" * 200, b"v"), (b"b", b"v"))
     written += store.write((b"b", None))
     changes = list(store.source.history(Revision(2), Revision(3)))
@@ -45,7 +47,7 @@ def test_history_names_key_record_and_deletion(store: RealStore) -> None:
     assert [is_tombstone(c[0]) for c in changes] == [False, False, True]
 
 
-def test_pairs_of_the_past(store: RealStore) -> None:
+def test_old_kvs_are_readable_until_compacted(store: RealStoreAdapter) -> None:
     source = store.source
     first = store.write((b"a", b"1"))[0]
     store.write((b"a", b"2"))

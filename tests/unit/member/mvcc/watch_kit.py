@@ -8,68 +8,70 @@ from typing import Any, Protocol
 
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import mvccpb
-from kvorum.common.pb.wire import delimited
+from kvorum.common.pb.wire import encode_delimited
 from kvorum.common.types import LeaseID, Revision, RevKey
 from kvorum.member.backend import Backend
-from kvorum.member.mvcc.kv import encode, encode_tombstone
-from kvorum.member.mvcc.revision import main_of, rev_key, tombstone_key
+from kvorum.member.mvcc.kv import encode_key_value, encode_tombstone
+from kvorum.member.mvcc.revision import encode_rev_key, encode_tombstone_key, main_revision
 from kvorum.member.mvcc.store import Store
 from kvorum.member.mvcc.watch.hub import (
-    Change,
-    CheckWatch,
+    KeyChange,
+    WatchAuthorizer,
     WatchHub,
     WatchLimits,
     WatchStore,
     WatchStream,
 )
-from tests.harness.compacting import carry_out
+from tests.harness.compacting import run_compaction_sync
 
-CLUSTER, MEMBER, TERM = 0xC0FFEE, 0xFEED, 7
+CLUSTER_ID, MEMBER_ID, RAFT_TERM = 0xC0FFEE, 0xFEED, 7
 
-Op = tuple[bytes, bytes | None]
+WriteOp = tuple[bytes, bytes | None]
 """A key and its new value; None deletes it."""
 
 
-def header(rev: int) -> bytes:
-    message = pb.ResponseHeader(cluster_id=CLUSTER, member_id=MEMBER, revision=rev, raft_term=TERM)
-    return delimited(1, message.SerializeToString())
+def encode_response_header(rev: int) -> bytes:
+    message = pb.ResponseHeader(
+        cluster_id=CLUSTER_ID, member_id=MEMBER_ID, revision=rev, raft_term=RAFT_TERM
+    )
+    return encode_delimited(1, message.SerializeToString())
 
 
-class KitStore(Protocol):
+class HarnessStore(Protocol):
     """What the kit asks of a store besides history."""
 
     source: WatchStore
 
-    def write(self, *ops: Op) -> list[Change]: ...
+    def write(self, *ops: WriteOp) -> list[KeyChange]: ...
     def compact(self, rev: int) -> None: ...
     def close(self) -> None: ...
 
 
-class FakeStore:
+class FakeWatchStore:
     """History in a list. It is its own source."""
 
     def __init__(self) -> None:
         self.source: WatchStore = self
         self.rev = Revision(1)
         self.compact_rev = Revision(-1)
-        self.log: list[Change] = []
+        self.log: list[KeyChange] = []
         self.reads = 0
         self._live: dict[bytes, tuple[int, int, RevKey]] = {}
 
-    def write(self, *ops: Op) -> list[Change]:
+    def write(self, *ops: WriteOp) -> list[KeyChange]:
         main = self.rev + 1
         changes = []
         for key, value in ops:
-            create, version, before = self._live.get(key, (main, 0, None))
+            create, version, prev_rev = self._live.get(key, (main, 0, None))
             if value is not None:
-                rev = rev_key(main, len(changes))
+                rev = encode_rev_key(main, len(changes))
                 self._live[key] = create, version + 1, rev
-                record = encode(key, create, main, version + 1, value, 0)
-                changes.append((rev, key, record, before))
-            elif before is not None:
+                record = encode_key_value(key, create, main, version + 1, value, 0)
+                changes.append((rev, key, record, prev_rev))
+            elif prev_rev is not None:
                 del self._live[key]
-                rev = tombstone_key(main, len(changes))
-                changes.append((rev, key, encode_tombstone(key), before))
+                rev = encode_tombstone_key(main, len(changes))
+                changes.append((rev, key, encode_tombstone(key), prev_rev))
         if changes:
             self.rev = Revision(main)
             self.log += changes
@@ -78,25 +80,25 @@ class FakeStore:
     def compact(self, rev: int) -> None:
         """Keep of each key what is newer, and the newest pair that is not."""
         self.compact_rev = Revision(rev)
-        newest = {c[1]: c for c in self.log if main_of(c[0]) <= rev}
+        newest = {c[1]: c for c in self.log if main_revision(c[0]) <= rev}
         self.log = [
             c
             for c in self.log
-            if main_of(c[0]) > rev
-            or (newest[c[1]] is c and (len(c[0]) == 17 or main_of(c[0]) == rev))
+            if main_revision(c[0]) > rev
+            or (newest[c[1]] is c and (len(c[0]) == 17 or main_revision(c[0]) == rev))
         ]
 
-    def history(self, first: Revision, last: Revision) -> Iterator[Change]:
+    def history(self, first: Revision, last: Revision) -> Iterator[KeyChange]:
         self.reads += 1
         for change in self.log:
-            if first <= main_of(change[0]) <= last:
+            if first <= main_revision(change[0]) <= last:
                 yield (*change[:3], None)
 
     def kv_at(self, key: bytes, rev: Revision) -> bytes | None:
         if rev < self.compact_rev:
             return None
-        found = [c for c in self.log if c[1] == key and main_of(c[0]) <= rev]
-        return found[-1][2] if found and len(found[-1][0]) == 17 else None
+        changes = [c for c in self.log if c[1] == key and main_revision(c[0]) <= rev]
+        return changes[-1][2] if changes and len(changes[-1][0]) == 17 else None
 
     def kv_by_rev(self, rev_key: RevKey) -> bytes | None:
         return next((c[2] for c in self.log if c[0] == rev_key), None)
@@ -105,16 +107,16 @@ class FakeStore:
         pass
 
 
-class RealStore:
+class RealStoreAdapter:
     """The store of the server, on a backend that commits nothing until asked."""
 
-    def __init__(self, folder: Path) -> None:
-        self.backend = Backend(folder / "watch.mdb")
+    def __init__(self, directory: Path) -> None:
+        self.backend = Backend(directory / "watch.mdb")
         self.store = Store(self.backend)
         self.source: WatchStore = self.store
 
-    def write(self, *ops: Op) -> list[Change]:
-        txn = self.store.write()
+    def write(self, *ops: WriteOp) -> list[KeyChange]:
+        txn = self.store.begin_write()
         for key, value in ops:
             if value is None:
                 txn.delete_range(key, b"")
@@ -126,31 +128,31 @@ class RealStore:
         return changes
 
     def compact(self, rev: int) -> None:
-        carry_out(self.store.compact(rev))
+        run_compaction_sync(self.store.compact(rev))
 
     def close(self) -> None:
         self.backend.close()
 
 
-class Sink:
-    """Takes ``room`` messages and then is full, until `Client.read`. With ``last`` messages sent,
+class FakeWatchSink:
+    """Takes ``capacity`` messages and then is full, until `FakeWatchClient.read`. With ``break_after`` messages sent,
     the connection breaks in the middle of the sending, and all that use it are closed."""
 
-    def __init__(self, room: int | None = None) -> None:
-        self.room = room
+    def __init__(self, capacity: int | None = None) -> None:
+        self.capacity = capacity
         self.sent: list[bytes] = []
-        self.last: int | None = None
-        self.broken_off = False
-        self.closes: list[WatchStream] = []
+        self.break_after: int | None = None
+        self.aborted = False
+        self.connection_streams: list[WatchStream] = []
 
     def send(self, message: bytes) -> None:
         self.sent.append(message)
-        if self.last is not None and len(self.sent) >= self.last:
-            for stream in self.closes:
+        if self.break_after is not None and len(self.sent) >= self.break_after:
+            for stream in self.connection_streams:
                 stream.close()
 
     def writable(self, size: int = 0) -> bool:
-        return self.room is None or len(self.sent) < self.room
+        return self.capacity is None or len(self.sent) < self.capacity
 
     def retain(self, size: int) -> None:
         pass
@@ -158,16 +160,16 @@ class Sink:
     def release(self, size: int) -> None:
         pass
 
-    def break_off(self) -> None:
-        self.broken_off = True
+    def abort(self) -> None:
+        self.aborted = True
 
 
-class Client:
+class FakeWatchClient:
     """One Watch call, from the client's end."""
 
-    def __init__(self, hub: WatchHub, room: int | None, check: CheckWatch | None) -> None:
-        self.sink = Sink(room)
-        self.stream: WatchStream = hub.stream(self.sink, check)
+    def __init__(self, hub: WatchHub, capacity: int | None, check: WatchAuthorizer | None) -> None:
+        self.sink = FakeWatchSink(capacity)
+        self.stream: WatchStream = hub.open_stream(self.sink, check)
 
     def watch(self, key: bytes, end: bytes = b"", **fields: Any) -> None:
         request = pb.WatchCreateRequest(key=key, range_end=end, **fields)
@@ -176,7 +178,7 @@ class Client:
     def cancel(self, id: int) -> None:
         self.stream.handle(pb.WatchRequest(cancel_request=pb.WatchCancelRequest(watch_id=id)))
 
-    def ask_progress(self) -> None:
+    def request_progress(self) -> None:
         self.stream.handle(pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
 
     def read(self) -> list[pb.WatchResponse]:
@@ -188,23 +190,25 @@ class Client:
             self.stream.on_writable()
         return responses
 
-    def opened(self, *args: bytes, **fields: Any) -> pb.WatchResponse:
+    def open_watch(self, *args: bytes, **fields: Any) -> pb.WatchResponse:
         """Create a watch and read the reply."""
         self.watch(*args, **fields)
         return self.read()[-1]
 
 
-class Kit:
-    def __init__(self, store: KitStore, limits: WatchLimits | None = None) -> None:
+class WatchHarness:
+    def __init__(self, store: HarnessStore, limits: WatchLimits | None = None) -> None:
         self.store = store
-        self.woken = 0
-        self.hub = WatchHub(store.source, header, limits=limits, wake=self._wake)
+        self.wake_count = 0
+        self.hub = WatchHub(store.source, encode_response_header, limits=limits, wake=self._on_wake)
 
-    def _wake(self) -> None:
-        self.woken += 1
+    def _on_wake(self) -> None:
+        self.wake_count += 1
 
-    def client(self, room: int | None = None, check: CheckWatch | None = None) -> Client:
-        return Client(self.hub, room, check)
+    def new_client(
+        self, capacity: int | None = None, check: WatchAuthorizer | None = None
+    ) -> FakeWatchClient:
+        return FakeWatchClient(self.hub, capacity, check)
 
     def put(self, key: bytes, value: bytes = b"v") -> None:
         self.write((key, value))
@@ -212,24 +216,24 @@ class Kit:
     def delete(self, key: bytes) -> None:
         self.write((key, None))
 
-    def write(self, *ops: Op) -> None:
+    def write(self, *ops: WriteOp) -> None:
         """One transaction, notified by itself."""
         self.hub.notify(self.store.write(*ops))
 
-    def batch(self, *txns: tuple[Op, ...] | list[Op]) -> None:
+    def write_batch(self, *txns: tuple[WriteOp, ...] | list[WriteOp]) -> None:
         """Several transactions, notified together."""
         changes = [change for ops in txns for change in self.store.write(*ops)]
         self.hub.notify(changes)
 
-    def settle(self, most: int = 1000) -> int:
+    def sync_until_idle(self, max_steps: int = 1000) -> int:
         """Catch up as far as possible now; the number of steps."""
-        for step in range(most):
+        for step in range(max_steps):
             if not self.hub.sync_step():
                 return step + 1
-        raise AssertionError(f"not settled after {most} steps")
+        raise AssertionError(f"not settled after {max_steps} steps")
 
 
-def brief(response: pb.WatchResponse) -> list[str]:
+def format_events(response: pb.WatchResponse) -> list[str]:
     """Events as text: ``put a=1@3`` or ``del a@4``, and what was before in brackets."""
     lines = []
     for event in response.events:
@@ -244,10 +248,10 @@ def brief(response: pb.WatchResponse) -> list[str]:
     return lines
 
 
-def told(responses: list[pb.WatchResponse]) -> list[str]:
+def format_all_events(responses: list[pb.WatchResponse]) -> list[str]:
     """All events of all responses."""
-    return [line for response in responses for line in brief(response)]
+    return [line for response in responses for line in format_events(response)]
 
 
-MakeKit = Callable[..., Kit]
+HarnessFactory = Callable[..., WatchHarness]
 """Makes a kit with given limits; all of one test share the store."""

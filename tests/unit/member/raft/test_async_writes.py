@@ -5,242 +5,267 @@ from __future__ import annotations
 import pytest
 
 from kvorum.common.types import Index, Term
-from kvorum.member.raft.rawnode import Write
+from kvorum.member.raft.rawnode import PendingWrite
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import ConfState, Entry, Message, MsgType, Snapshot, SnapshotMetadata
-from tests.unit.member.raft.raftlab.driver import BASE, Driver, ids, log_of, storage_with, store
+from tests.unit.member.raft.raftlab.driver import (
+    BASE_INDEX,
+    RaftNodeDriver,
+    make_entries,
+    make_storage,
+    persist_write,
+    to_member_ids,
+)
 
-LAST = {"log_term": Term(1), "index": BASE}
+BASE_LOG_POSITION = {"log_term": Term(1), "index": BASE_INDEX}
 
 
-class Async(Driver):
+class AsyncStorageDriver(RaftNodeDriver):
     """Work for the storage piles up until the test says that it is done."""
 
-    def __init__(self, number: int, storage: MemoryStorage, **config: object) -> None:
-        super().__init__(number, storage, **config)
-        self.appends: list[Write] = []
-        self.applies: list[list[Entry]] = []
+    def __init__(self, member_id: int, storage: MemoryStorage, **config: object) -> None:
+        super().__init__(member_id, storage, **config)
+        self.pending_writes: list[PendingWrite] = []
+        self.pending_batches: list[list[Entry]] = []
 
-    def write(self, write: Write) -> None:
-        self.appends.append(write)
+    def handle_write(self, write: PendingWrite) -> None:
+        self.pending_writes.append(write)
 
-    def apply(self, entries: list[Entry]) -> None:
-        self.applies.append(entries)
+    def apply_entries(self, entries: list[Entry]) -> None:
+        self.pending_batches.append(entries)
 
-    def append_done(self) -> list[Message]:
+    def complete_write(self) -> list[Message]:
         """Complete the oldest write, and return the messages that it releases."""
-        write = self.appends.pop(0)
-        store(self.storage, write)
-        released = self.node.persisted(write)
-        self.settle()
+        write = self.pending_writes.pop(0)
+        persist_write(self.storage, write)
+        released = self.node.on_persisted(write)
+        self.run_until_idle()
         return released
 
-    def apply_done(self) -> None:
-        super().apply(self.applies.pop(0))
-        self.settle()
+    def complete_apply(self) -> None:
+        super().apply_entries(self.pending_batches.pop(0))
+        self.run_until_idle()
 
 
-def asynchronous(number: int, voters: tuple[int, ...], *terms: int, **config: object) -> Async:
-    return Async(number, storage_with(ConfState(voters=ids(*voters)), *terms), **config)
+def make_async_node(
+    member_id: int, voters: tuple[int, ...], *terms: int, **config: object
+) -> AsyncStorageDriver:
+    return AsyncStorageDriver(
+        member_id, make_storage(ConfState(voters=to_member_ids(*voters)), *terms), **config
+    )
 
 
-def async_leader(*voters: int, **config: object) -> Async:
-    leader = asynchronous(1, voters, **config)
+def make_async_leader(*voters: int, **config: object) -> AsyncStorageDriver:
+    leader = make_async_node(1, voters, **config)
     leader.node.campaign()
-    leader.settle()
-    leader.append_done()
+    leader.run_until_idle()
+    leader.complete_write()
     for voter in voters[1:]:
         leader.receive(MsgType.VOTE_RESP, voter, 1)
-    leader.settle()
-    leader.append_done()
+    leader.run_until_idle()
+    leader.complete_write()
     for voter in voters[1:]:
-        leader.receive(MsgType.APP_RESP, voter, 1, index=leader.last)
-    leader.settle()
-    while leader.appends:
-        leader.append_done()
-    while leader.applies:
-        leader.apply_done()
-    assert leader.committed == leader.last == leader.node.raft.log.applied
+        leader.receive(MsgType.APP_RESP, voter, 1, index=leader.last_index)
+    leader.run_until_idle()
+    while leader.pending_writes:
+        leader.complete_write()
+    while leader.pending_batches:
+        leader.complete_apply()
+    assert leader.committed == leader.last_index == leader.node.raft.log.applied
     leader.sent.clear()
     return leader
 
 
 def test_writes_must_complete_in_order():
-    leader = async_leader(1)
-    leader.propose(b"a").settle().propose(b"b").settle()
-    first, second = leader.appends
-    store(leader.storage, first)
-    store(leader.storage, second)
-    leader.node.persisted(second)
+    leader = make_async_leader(1)
+    leader.propose(b"a").run_until_idle().propose(b"b").run_until_idle()
+    first, second = leader.pending_writes
+    persist_write(leader.storage, first)
+    persist_write(leader.storage, second)
+    leader.node.on_persisted(second)
     with pytest.raises(AssertionError):
-        leader.node.persisted(first)
+        leader.node.on_persisted(first)
 
 
-def test_entries_must_be_in_the_storage_when_their_write_is_reported():
-    follower = asynchronous(2, (1, 2, 3), 1)
-    follower.receive(MsgType.APP, 1, 2, entries=log_of(2), **LAST).settle()
+def test_entries_must_be_in_storage_when_write_completes():
+    follower = make_async_node(2, (1, 2, 3), 1)
+    follower.receive(
+        MsgType.APP, 1, 2, entries=make_entries(2), **BASE_LOG_POSITION
+    ).run_until_idle()
     with pytest.raises(AssertionError):
-        follower.node.persisted(follower.appends[0])
+        follower.node.on_persisted(follower.pending_writes[0])
 
 
-def test_a_candidate_counts_its_own_vote_once_it_is_durable():
-    member = asynchronous(1, (1,))
+def test_candidate_counts_own_vote_once_durable():
+    member = make_async_node(1, (1,))
     member.node.campaign()
-    assert member.settle().lead == 0
-    member.append_done()
+    assert member.run_until_idle().lead == 0
+    member.complete_write()
     assert member.lead == 1
 
 
-def test_a_leader_ignores_its_own_acknowledgement_from_an_older_term():
+def test_leader_ignores_own_ack_from_older_term():
     """Entry 3 of term 1 is being written when term 3 puts another entry at index 3."""
-    member = async_leader(1, 2, 3)
-    member.propose(b"a", b"b").settle()
-    member.receive(MsgType.APP, 2, 2, entries=log_of(2, after=2), log_term=Term(1), index=Index(2))
-    member.settle().node.campaign()
-    member.settle().receive(MsgType.VOTE_RESP, 2, 3).receive(MsgType.VOTE_RESP, 3, 3).settle()
-    member.receive(MsgType.APP_RESP, 2, 3, index=Index(4)).settle()
-    assert (member.lead, member.terms()) == (1, [1, 2, 3])
-    member.append_done()  # acknowledges index 4, in term 1
+    member = make_async_leader(1, 2, 3)
+    member.propose(b"a", b"b").run_until_idle()
+    member.receive(
+        MsgType.APP, 2, 2, entries=make_entries(2, after=2), log_term=Term(1), index=Index(2)
+    )
+    member.run_until_idle().node.campaign()
+    member.run_until_idle().receive(MsgType.VOTE_RESP, 2, 3).receive(
+        MsgType.VOTE_RESP, 3, 3
+    ).run_until_idle()
+    member.receive(MsgType.APP_RESP, 2, 3, index=Index(4)).run_until_idle()
+    assert (member.lead, member.log_terms()) == (1, [1, 2, 3])
+    member.complete_write()  # acknowledges index 4, in term 1
     assert member.committed == 2
-    while member.appends:
-        member.append_done()
+    while member.pending_writes:
+        member.complete_write()
     assert member.committed == 4
 
 
-def test_a_batch_through_a_sole_voter():
-    leader = async_leader(1)
-    leader.propose(b"a", b"b").settle()
-    [write] = leader.appends
+def test_sole_voter_writes_commits_and_applies_batch():
+    leader = make_async_leader(1)
+    leader.propose(b"a", b"b").run_until_idle()
+    [write] = leader.pending_writes
     assert [e.data for e in write.entries] == [b"a", b"b"]
     assert write.hard_state is None
-    assert leader.applies == []
-    leader.append_done()
-    [apply] = leader.applies
-    assert all(one is other for one, other in zip(apply, write.entries, strict=True))
+    assert leader.pending_batches == []
+    leader.complete_write()
+    [batch] = leader.pending_batches
+    assert all(applied is written for applied, written in zip(batch, write.entries, strict=True))
     # The new commit index goes to disk with whatever is written next; nobody waits for it.
-    [commit] = leader.appends
-    assert (commit.hard_state.commit, commit.held) == (4, [])
+    [commit] = leader.pending_writes
+    assert (commit.hard_state.commit, commit.deferred_messages) == (4, [])
     assert leader.node.raft.log.applied == 2
-    leader.apply_done()
+    leader.complete_apply()
     assert leader.node.raft.log.applied == 4
 
 
 def test_writes_are_pipelined():
-    leader = async_leader(1)
+    leader = make_async_leader(1)
     for number in range(3):
-        leader.propose(b"%d" % number).settle()
-    assert [[e.data for e in m.entries] for m in leader.appends] == [[b"0"], [b"1"], [b"2"]]
-    leader.append_done()
+        leader.propose(b"%d" % number).run_until_idle()
+    assert [[e.data for e in m.entries] for m in leader.pending_writes] == [[b"0"], [b"1"], [b"2"]]
+    leader.complete_write()
     assert leader.committed == 3
-    leader.append_done()
+    leader.complete_write()
     assert leader.committed == 4
-    assert [[e.data for e in batch] for batch in leader.applies] == [[b"0"], [b"1"]]
+    assert [[e.data for e in batch] for batch in leader.pending_batches] == [[b"0"], [b"1"]]
 
 
-def test_appends_leave_before_the_leaders_own_write_is_done():
-    leader = async_leader(1, 2)
-    leader.propose(b"a").settle()
-    assert [m.type for m in leader.take()] == [MsgType.APP]
-    leader.receive(MsgType.APP_RESP, 2, 1, index=leader.last).settle()
+def test_leader_sends_appends_before_own_write_completes():
+    leader = make_async_leader(1, 2)
+    leader.propose(b"a").run_until_idle()
+    assert [m.type for m in leader.take_sent()] == [MsgType.APP]
+    leader.receive(MsgType.APP_RESP, 2, 1, index=leader.last_index).run_until_idle()
     # A quorum of two needs the own disk too.
     assert leader.committed == 2
-    leader.append_done()
+    leader.complete_write()
     assert leader.committed == 3
 
 
-def test_a_committed_entry_is_not_applied_before_it_is_durable_here():
-    leader = async_leader(1, 2, 3)
-    leader.propose(b"a").settle()
+def test_committed_entry_is_not_applied_until_locally_durable():
+    leader = make_async_leader(1, 2, 3)
+    leader.propose(b"a").run_until_idle()
     for member in (2, 3):
-        leader.receive(MsgType.APP_RESP, member, 1, index=leader.last)
-    leader.settle()
-    assert (leader.committed, leader.applies) == (3, [])
-    leader.append_done()
-    assert [e.data for e in leader.applies[0]] == [b"a"]
+        leader.receive(MsgType.APP_RESP, member, 1, index=leader.last_index)
+    leader.run_until_idle()
+    assert (leader.committed, leader.pending_batches) == (3, [])
+    leader.complete_write()
+    assert [e.data for e in leader.pending_batches[0]] == [b"a"]
 
 
-def test_a_follower_answers_when_its_write_is_done():
-    follower = asynchronous(2, (1, 2, 3))
-    follower.receive(MsgType.APP, 1, 1, entries=log_of(1, 1), **LAST).settle()
-    assert follower.take() == []
-    assert [(m.type, m.index) for m in follower.append_done()] == [(MsgType.APP_RESP, 3)]
+def test_follower_responds_after_write_completes():
+    follower = make_async_node(2, (1, 2, 3))
+    follower.receive(
+        MsgType.APP, 1, 1, entries=make_entries(1, 1), **BASE_LOG_POSITION
+    ).run_until_idle()
+    assert follower.take_sent() == []
+    assert [(m.type, m.index) for m in follower.complete_write()] == [(MsgType.APP_RESP, 3)]
 
 
-def test_an_answer_without_a_write_of_its_own_waits_for_those_before_it():
-    follower = asynchronous(2, (1, 2, 3))
-    follower.receive(MsgType.APP, 1, 1, entries=log_of(1), **LAST).settle()
-    follower.receive(MsgType.APP, 1, 1, entries=log_of(1), **LAST).settle()
-    assert len(follower.appends) == 2
-    assert list(follower.appends[1].entries) == []
-    follower.append_done()
-    assert [m.index for m in follower.append_done()] == [2]
+def test_response_to_duplicate_append_waits_for_earlier_writes():
+    follower = make_async_node(2, (1, 2, 3))
+    follower.receive(
+        MsgType.APP, 1, 1, entries=make_entries(1), **BASE_LOG_POSITION
+    ).run_until_idle()
+    follower.receive(
+        MsgType.APP, 1, 1, entries=make_entries(1), **BASE_LOG_POSITION
+    ).run_until_idle()
+    assert len(follower.pending_writes) == 2
+    assert list(follower.pending_writes[1].entries) == []
+    follower.complete_write()
+    assert [m.index for m in follower.complete_write()] == [2]
 
 
-def test_the_same_entries_written_again_do_not_count_as_durable_too_early():
+def test_rewritten_entry_stays_unstable_until_last_write_completes():
     """Place 2 of the log is written as term 1, as term 2, and as term 1's again.
 
     When the first write is done, the second one is still to come, and would be read back from
     the storage if the unstable entry were let go of now.
     """
-    follower = asynchronous(2, (1, 2, 3, 4, 5))
-    own = [Entry(Term(1), Index(2), data=b"a")]
-    other = [Entry(Term(2), Index(2), data=b"b")]
-    follower.receive(MsgType.APP, 1, 1, entries=own, **LAST).settle()
-    follower.receive(MsgType.APP, 3, 2, entries=other, **LAST).settle()
-    follower.receive(MsgType.APP, 1, 3, entries=own, **LAST).settle()
-    assert [m.entries[0].data for m in follower.appends] == [b"a", b"b", b"a"]
+    follower = make_async_node(2, (1, 2, 3, 4, 5))
+    original = [Entry(Term(1), Index(2), data=b"a")]
+    conflicting = [Entry(Term(2), Index(2), data=b"b")]
+    follower.receive(MsgType.APP, 1, 1, entries=original, **BASE_LOG_POSITION).run_until_idle()
+    follower.receive(MsgType.APP, 3, 2, entries=conflicting, **BASE_LOG_POSITION).run_until_idle()
+    follower.receive(MsgType.APP, 1, 3, entries=original, **BASE_LOG_POSITION).run_until_idle()
+    assert [m.entries[0].data for m in follower.pending_writes] == [b"a", b"b", b"a"]
     log = follower.raft.log
     for stored in (b"a", b"b"):
-        follower.append_done()
+        follower.complete_write()
         assert follower.storage.entries(Index(2), Index(3), 0)[0].data == stored
         assert log.entries_from(Index(2), 0)[0].data == b"a"
         assert log.offset == 2
-    follower.append_done()
+    follower.complete_write()
     assert log.offset == 3
     assert log.entries_from(Index(2), 0)[0].data == b"a"
 
 
-def test_a_word_of_an_old_term_is_made_good_by_the_next_write():
-    follower = asynchronous(2, (1, 2, 3))
-    follower.receive(MsgType.APP, 1, 1, entries=log_of(1), **LAST).settle()
-    follower.receive(MsgType.HEARTBEAT, 3, 2).settle()
-    first, second = follower.appends
+def test_entries_written_in_old_term_become_stable_with_next_write():
+    follower = make_async_node(2, (1, 2, 3))
+    follower.receive(
+        MsgType.APP, 1, 1, entries=make_entries(1), **BASE_LOG_POSITION
+    ).run_until_idle()
+    follower.receive(MsgType.HEARTBEAT, 3, 2).run_until_idle()
+    first, second = follower.pending_writes
     assert (second.hard_state.term, list(second.entries)) == (2, [])
-    assert second.last == (1, 2)
-    follower.append_done()
+    assert second.last_entry_id == (1, 2)
+    follower.complete_write()
     assert follower.raft.log.offset == 2
-    follower.append_done()
+    follower.complete_write()
     assert follower.raft.log.offset == 3
     assert first.term == 1
 
 
 @pytest.mark.parametrize("later_term", [False, True])
-def test_a_snapshot_is_taken_over_when_it_is_written(later_term):
-    follower = asynchronous(2, (1, 2, 3))
-    meta = SnapshotMetadata(ConfState(voters=ids(1, 2, 3)), Index(9), Term(1))
-    follower.receive(MsgType.SNAP, 1, 1, snapshot=Snapshot(b"s", meta)).settle()
+def test_snapshot_is_applied_when_write_completes(later_term):
+    follower = make_async_node(2, (1, 2, 3))
+    meta = SnapshotMetadata(ConfState(voters=to_member_ids(1, 2, 3)), Index(9), Term(1))
+    follower.receive(MsgType.SNAP, 1, 1, snapshot=Snapshot(b"s", meta)).run_until_idle()
     if later_term:
-        follower.receive(MsgType.HEARTBEAT, 3, 2).settle()
-    assert follower.appends[0].snapshot == Snapshot(b"s", meta)
+        follower.receive(MsgType.HEARTBEAT, 3, 2).run_until_idle()
+    assert follower.pending_writes[0].snapshot == Snapshot(b"s", meta)
     assert follower.raft.log.unstable_snapshot is not None
-    assert [m.index for m in follower.append_done()] == [9]
+    assert [m.index for m in follower.complete_write()] == [9]
     assert follower.raft.log.unstable_snapshot is None
     assert follower.node.raft.log.applied == 9
 
 
-def test_a_newer_snapshot_stays_unstable_when_an_older_one_is_written():
-    follower = asynchronous(2, (1, 2, 3))
+def test_newer_snapshot_stays_unstable_when_older_one_is_written():
+    follower = make_async_node(2, (1, 2, 3))
     for index in (9, 12):
-        meta = SnapshotMetadata(ConfState(voters=ids(1, 2, 3)), Index(index), Term(1))
-        follower.receive(MsgType.SNAP, 1, 1, snapshot=Snapshot(b"s", meta)).settle()
-    follower.append_done()
+        meta = SnapshotMetadata(ConfState(voters=to_member_ids(1, 2, 3)), Index(index), Term(1))
+        follower.receive(MsgType.SNAP, 1, 1, snapshot=Snapshot(b"s", meta)).run_until_idle()
+    follower.complete_write()
     assert (follower.raft.log.applied, follower.raft.log.first_index()) == (9, 13)
-    follower.append_done()
+    follower.complete_write()
     assert (follower.raft.log.applied, follower.raft.log.unstable_snapshot) == (12, None)
 
 
-def test_a_batch_to_apply_is_limited():
-    leader = async_leader(1, max_apply_size=50)
-    leader.propose(*[b"x" * 15] * 5).settle()
-    leader.append_done()
-    assert [len(batch) for batch in leader.applies] == [2, 2, 1]
+def test_apply_batch_size_is_limited():
+    leader = make_async_leader(1, max_apply_size=50)
+    leader.propose(*[b"x" * 15] * 5).run_until_idle()
+    leader.complete_write()
+    assert [len(batch) for batch in leader.pending_batches] == [2, 2, 1]

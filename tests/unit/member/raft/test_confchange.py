@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from kvorum.common.types import Index
 from kvorum.member.raft import confchange as cc
 from kvorum.member.raft.errors import ConfChangeError
-from kvorum.member.raft.tracker import ProgressTracker, TrackedConfig
+from kvorum.member.raft.tracker import MembershipConfig, ProgressTracker
 from kvorum.member.raft.types import (
     ConfChangeSingle,
     ConfChangeTransition,
@@ -21,124 +21,132 @@ from kvorum.member.raft.types import (
 )
 
 ADD, REMOVE = ConfChangeType.ADD_NODE, ConfChangeType.REMOVE_NODE
-LEARN, UPDATE = ConfChangeType.ADD_LEARNER_NODE, ConfChangeType.UPDATE_NODE
-LAST = Index(10)
+ADD_LEARNER, UPDATE = ConfChangeType.ADD_LEARNER_NODE, ConfChangeType.UPDATE_NODE
+LAST_INDEX = Index(10)
 
-singles = st.builds(ConfChangeSingle, st.sampled_from(ConfChangeType), st.integers(1, 5))
-initial = st.lists(singles, max_size=6).map(lambda more: [ConfChangeSingle(ADD, 1), *more])
+single_changes = st.builds(ConfChangeSingle, st.sampled_from(ConfChangeType), st.integers(1, 5))
+initial_changes = st.lists(single_changes, max_size=6).map(
+    lambda extra: [ConfChangeSingle(ADD, 1), *extra]
+)
 
 
-def tracker_after(changes) -> ProgressTracker:
+def make_tracker(changes) -> ProgressTracker:
     """An empty configuration after ``changes``, one by one, without those that are refused."""
     tracker = ProgressTracker(10)
-    for single in changes:
+    for change in changes:
         try:
-            tracker.switch(*cc.simple(tracker, LAST, [single]))
+            tracker.set_config(*cc.apply_simple_change(tracker, LAST_INDEX, [change]))
         except ConfChangeError:
             continue
     return tracker
 
 
-def picture(outcome) -> tuple[str, dict[int, str]]:
-    config, progress = outcome
-    return str(config), {member: str(one) for member, one in sorted(progress.items())}
+def describe_config(result) -> tuple[str, dict[int, str]]:
+    config, progress = result
+    return str(config), {member: str(pr) for member, pr in sorted(progress.items())}
 
 
-def _voters_after(voters, changes) -> set[int]:
-    left = set(voters)
-    for one in changes:
-        if one.type is ADD:
-            left.add(one.node_id)
-        elif one.type in (REMOVE, LEARN):
-            left.discard(one.node_id)
-    return left
+def _compute_voters_after(voters, changes) -> set[int]:
+    remaining = set(voters)
+    for change in changes:
+        if change.type is ADD:
+            remaining.add(change.node_id)
+        elif change.type in (REMOVE, ADD_LEARNER):
+            remaining.discard(change.node_id)
+    return remaining
 
 
-@given(initial, st.lists(singles, max_size=5))
-def test_a_joint_detour_ends_where_single_steps_end(setup, changes):
-    direct = tracker_after(setup)
-    joint = tracker_after(setup)
+@given(initial_changes, st.lists(single_changes, max_size=5))
+def test_joint_change_is_equivalent_to_simple_changes(setup, changes):
+    direct = make_tracker(setup)
+    joint = make_tracker(setup)
     try:
-        joint.switch(*cc.enter_joint(joint, LAST, changes, auto_leave=False))
+        joint.set_config(*cc.enter_joint(joint, LAST_INDEX, changes, auto_leave=False))
     except ConfChangeError:
         # The only thing that can be wrong with a list of changes.
-        assert not _voters_after(joint.config.voters, changes)
+        assert not _compute_voters_after(joint.config.voters, changes)
         return
     assert joint.config.outgoing == direct.config.voters
-    joint.switch(*cc.leave_joint(joint))
-    for single in changes:
+    joint.set_config(*cc.leave_joint(joint))
+    for change in changes:
         # The very last voter may go if another one follows, but not in single steps.
         try:
-            direct.switch(*cc.simple(direct, LAST, [single]))
+            direct.set_config(*cc.apply_simple_change(direct, LAST_INDEX, [change]))
         except ConfChangeError:
             return
     assert joint.config == direct.config
     assert joint.progress.keys() == direct.progress.keys()
 
 
-@given(initial, st.lists(singles, max_size=5), st.booleans())
-def test_a_restored_configuration_is_the_one_that_was_saved(setup, changes, auto_leave):
-    tracker = tracker_after(setup)
+@given(initial_changes, st.lists(single_changes, max_size=5), st.booleans())
+def test_restored_config_equals_saved_config(setup, changes, auto_leave):
+    tracker = make_tracker(setup)
     with suppress(ConfChangeError):
-        tracker.switch(*cc.enter_joint(tracker, LAST, changes, auto_leave=auto_leave))
-    state = tracker.config.conf_state()
-    restored = cc.restore(ProgressTracker(10), LAST, state)
+        tracker.set_config(*cc.enter_joint(tracker, LAST_INDEX, changes, auto_leave=auto_leave))
+    state = tracker.config.to_conf_state()
+    restored = cc.restore_config(ProgressTracker(10), LAST_INDEX, state)
     assert restored[0] == tracker.config
-    assert restored[0].conf_state() == state
+    assert restored[0].to_conf_state() == state
     assert restored[1].keys() == tracker.progress.keys()
-    for member, one in restored[1].items():
-        assert one.is_learner == tracker.progress[member].is_learner
+    for member, pr in restored[1].items():
+        assert pr.is_learner == tracker.progress[member].is_learner
 
 
-@given(initial, singles)
-def test_a_change_leaves_the_configuration_in_force_alone(setup, single):
-    tracker = tracker_after(setup)
-    before = picture((tracker.config, tracker.progress))
+@given(initial_changes, single_changes)
+def test_computing_change_does_not_modify_active_config(setup, change):
+    tracker = make_tracker(setup)
+    before = describe_config((tracker.config, tracker.progress))
     for attempt in (
-        lambda: cc.simple(tracker, LAST, [single]),
-        lambda: cc.enter_joint(tracker, LAST, [single], auto_leave=True),
+        lambda: cc.apply_simple_change(tracker, LAST_INDEX, [change]),
+        lambda: cc.enter_joint(tracker, LAST_INDEX, [change], auto_leave=True),
     ):
         with suppress(ConfChangeError):
             attempt()
-        assert picture((tracker.config, tracker.progress)) == before
+        assert describe_config((tracker.config, tracker.progress)) == before
 
 
-def change(type: ConfChangeType, *members: int) -> list[ConfChangeSingle]:
+def make_changes(type: ConfChangeType, *members: int) -> list[ConfChangeSingle]:
     return [ConfChangeSingle(type, member) for member in members]
 
 
 @pytest.mark.parametrize(
-    ("setup", "cc2", "complaint"),
+    ("setup", "conf_change", "error_text"),
     [
-        (change(ADD, 1), ConfChangeV2(), "can't leave a non-joint config"),
-        (change(ADD, 1), ConfChangeV2(changes=tuple(change(REMOVE, 1))), "removed all voters"),
+        (make_changes(ADD, 1), ConfChangeV2(), "can't leave a non-joint config"),
+        (
+            make_changes(ADD, 1),
+            ConfChangeV2(changes=tuple(make_changes(REMOVE, 1))),
+            "removed all voters",
+        ),
         ([], ConfChangeV2(ConfChangeTransition.JOINT_EXPLICIT), "can't make a zero-voter"),
     ],
 )
-def test_what_is_refused(setup, cc2, complaint):
-    with pytest.raises(ConfChangeError, match=complaint):
-        cc.change(tracker_after(setup), LAST, cc2)
+def test_invalid_change_is_rejected(setup, conf_change, error_text):
+    with pytest.raises(ConfChangeError, match=error_text):
+        cc.compute_new_config(make_tracker(setup), LAST_INDEX, conf_change)
 
 
 @pytest.mark.interpreted_only  # compiled, such a change cannot even be made
-def test_a_change_of_no_known_type_is_refused():
+def test_unknown_change_type_is_rejected():
     unknown = ConfChangeV2(changes=(ConfChangeSingle(9, 3),))  # type: ignore[arg-type]
     with pytest.raises(ConfChangeError, match="unexpected conf type 9"):
-        cc.change(tracker_after(change(ADD, 1)), LAST, unknown)
+        cc.compute_new_config(make_tracker(make_changes(ADD, 1)), LAST_INDEX, unknown)
 
 
-def test_two_voters_cannot_change_in_a_simple_step():
+def test_simple_change_cannot_alter_two_voters():
     with pytest.raises(ConfChangeError, match="more than one voter changed"):
-        cc.simple(tracker_after(change(ADD, 1, 2)), LAST, change(ADD, 3, 4))
+        cc.apply_simple_change(
+            make_tracker(make_changes(ADD, 1, 2)), LAST_INDEX, make_changes(ADD, 3, 4)
+        )
 
 
-def test_a_joint_configuration_is_left_before_anything_else():
-    tracker = tracker_after(change(ADD, 1))
-    tracker.switch(*cc.enter_joint(tracker, LAST, change(ADD, 2), auto_leave=False))
+def test_joint_config_must_be_left_before_next_change():
+    tracker = make_tracker(make_changes(ADD, 1))
+    tracker.set_config(*cc.enter_joint(tracker, LAST_INDEX, make_changes(ADD, 2), auto_leave=False))
     with pytest.raises(ConfChangeError, match="already joint"):
-        cc.enter_joint(tracker, LAST, [], auto_leave=False)
+        cc.enter_joint(tracker, LAST_INDEX, [], auto_leave=False)
     with pytest.raises(ConfChangeError, match="in joint config"):
-        cc.simple(tracker, LAST, [])
+        cc.apply_simple_change(tracker, LAST_INDEX, [])
 
 
 @pytest.mark.parametrize(
@@ -150,60 +158,70 @@ def test_a_joint_configuration_is_left_before_anything_else():
         (ConfChangeTransition.JOINT_EXPLICIT, 1, True, False),
     ],
 )
-def test_which_changes_need_a_joint_configuration(transition, count, joint, auto):
-    wanted = ConfChangeV2(transition, tuple(change(ADD, *range(2, 2 + count))))
-    config, _ = cc.change(tracker_after(change(ADD, 1)), LAST, wanted)
-    assert (config.joint(), config.auto_leave) == (joint, auto)
+def test_transition_and_change_count_determine_joint_mode(transition, count, joint, auto):
+    conf_change = ConfChangeV2(transition, tuple(make_changes(ADD, *range(2, 2 + count))))
+    config, _ = cc.compute_new_config(make_tracker(make_changes(ADD, 1)), LAST_INDEX, conf_change)
+    assert (config.is_joint(), config.auto_leave) == (joint, auto)
 
 
-def test_a_cancelled_change_changes_nothing():
-    tracker = tracker_after(change(ADD, 1))
-    config, _ = cc.change(tracker, LAST, ConfChangeV2(changes=tuple(change(REMOVE, 0))))
+def test_canceled_change_has_no_effect():
+    tracker = make_tracker(make_changes(ADD, 1))
+    config, _ = cc.compute_new_config(
+        tracker, LAST_INDEX, ConfChangeV2(changes=tuple(make_changes(REMOVE, 0)))
+    )
     assert config == tracker.config
 
 
-def test_a_demoted_voter_waits_until_the_joint_configuration_is_left():
-    tracker = tracker_after(change(ADD, 1, 2, 3))
-    tracker.switch(*cc.enter_joint(tracker, LAST, change(LEARN, 3), auto_leave=False))
+def test_demoted_voter_becomes_learner_after_leaving_joint_config():
+    tracker = make_tracker(make_changes(ADD, 1, 2, 3))
+    tracker.set_config(
+        *cc.enter_joint(tracker, LAST_INDEX, make_changes(ADD_LEARNER, 3), auto_leave=False)
+    )
     assert str(tracker.config) == "voters=(1 2)&&(1 2 3) learners_next=(3)"
     assert not tracker.progress[3].is_learner
-    tracker.switch(*cc.leave_joint(tracker))
+    tracker.set_config(*cc.leave_joint(tracker))
     assert str(tracker.config) == "voters=(1 2) learners=(3)"
     assert tracker.progress[3].is_learner
 
 
-def test_a_new_member_is_active_and_probed_from_the_end_of_the_log():
-    _, progress = cc.simple(tracker_after(change(ADD, 1)), LAST, change(ADD, 2))
+def test_new_member_is_active_and_probed_from_last_index():
+    _, progress = cc.apply_simple_change(
+        make_tracker(make_changes(ADD, 1)), LAST_INDEX, make_changes(ADD, 2)
+    )
     assert str(progress[2]) == "StateProbe match=0 next=10"
 
 
-GOOD = TrackedConfig(frozenset({1}), frozenset({2}), frozenset({3}), frozenset({2}))
+VALID_CONFIG = MembershipConfig(frozenset({1}), frozenset({2}), frozenset({3}), frozenset({2}))
 
 
 @pytest.mark.parametrize(
-    ("config", "learners", "complaint"),
+    ("config", "learners", "error_text"),
     [
-        (GOOD._replace(voters=frozenset({9})), {3}, "no progress for 9"),
-        (GOOD._replace(learners_next=frozenset({1})), {3}, "1 is in LearnersNext, but not Voters"),
-        (GOOD, {2, 3}, "2 is in LearnersNext, but is already marked as learner"),
-        (GOOD._replace(learners=frozenset({2})), {3}, r"2 is in Learners and Voters\[1\]"),
-        (GOOD._replace(learners=frozenset({1})), {3}, r"1 is in Learners and Voters\[0\]"),
-        (GOOD, set(), "3 is in Learners, but is not marked as learner"),
+        (VALID_CONFIG._replace(voters=frozenset({9})), {3}, "no progress for 9"),
         (
-            TrackedConfig(frozenset({1}), auto_leave=True),
+            VALID_CONFIG._replace(learners_next=frozenset({1})),
+            {3},
+            "1 is in LearnersNext, but not Voters",
+        ),
+        (VALID_CONFIG, {2, 3}, "2 is in LearnersNext, but is already marked as learner"),
+        (VALID_CONFIG._replace(learners=frozenset({2})), {3}, r"2 is in Learners and Voters\[1\]"),
+        (VALID_CONFIG._replace(learners=frozenset({1})), {3}, r"1 is in Learners and Voters\[0\]"),
+        (VALID_CONFIG, set(), "3 is in Learners, but is not marked as learner"),
+        (
+            MembershipConfig(frozenset({1}), auto_leave=True),
             {3},
             "must be empty when not joint",
         ),
     ],
 )
-def test_broken_configurations_are_noticed(config, learners, complaint):
-    _, progress = cc.restore(ProgressTracker(10), LAST, ConfState(voters=(1, 2, 3)))
-    for member, one in progress.items():
-        one.is_learner = member in learners
-    with pytest.raises(ConfChangeError, match=complaint):
+def test_invariant_check_rejects_invalid_configs(config, learners, error_text):
+    _, progress = cc.restore_config(ProgressTracker(10), LAST_INDEX, ConfState(voters=(1, 2, 3)))
+    for member, pr in progress.items():
+        pr.is_learner = member in learners
+    with pytest.raises(ConfChangeError, match=error_text):
         cc.check_invariants(config, progress)
 
 
-def test_an_update_changes_nothing_here():
-    tracker = tracker_after(change(ADD, 1))
-    assert cc.simple(tracker, LAST, change(UPDATE, 1))[0] == tracker.config
+def test_update_node_leaves_config_unchanged():
+    tracker = make_tracker(make_changes(ADD, 1))
+    assert cc.apply_simple_change(tracker, LAST_INDEX, make_changes(UPDATE, 1))[0] == tracker.config

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.raft.plausible import MAX_TERM_STEP, flaw
+from kvorum.member.raft.plausible import MAX_TERM_JUMP, validate_message
 from kvorum.member.raft.types import (
     LOCAL_MSGS,
     MAX_MEMBER_ID,
@@ -18,76 +18,84 @@ from kvorum.member.raft.types import (
     Snapshot,
     SnapshotMetadata,
 )
-from tests.unit.member.raft.raftlab.driver import BASE, ids, log_of, lone
+from tests.unit.member.raft.raftlab.driver import BASE_INDEX, make_entries, make_node, to_member_ids
 
-TERM = 3
-EVERYTHING = 1 << 64
-
-
-def message(kind: MsgType, term: int = TERM, from_: int = 2, **fields: Any) -> Message:
-    return Message(kind, MemberID(1), MemberID(from_), Term(term), **fields)
+CURRENT_TERM = 3
+UINT64_LIMIT = 1 << 64
 
 
-def snapshot(*voters: int, term: int = 1, index: int = 9, learners: Any = ()) -> Snapshot:
-    state = ConfState(ids(*voters), ids(*learners))
+def make_message(
+    msg_type: MsgType, term: int = CURRENT_TERM, from_: int = 2, **fields: Any
+) -> Message:
+    return Message(msg_type, MemberID(1), MemberID(from_), Term(term), **fields)
+
+
+def make_snapshot(*voters: int, term: int = 1, index: int = 9, learners: Any = ()) -> Snapshot:
+    state = ConfState(to_member_ids(*voters), to_member_ids(*learners))
     return Snapshot(b"", SnapshotMetadata(state, Index(index), Term(term)))
 
 
-FORGED = {
-    "a heartbeat without a term": message(MsgType.HEARTBEAT, 0),
-    "a vote request without a term": message(MsgType.VOTE, 0),
-    "the last term": message(MsgType.APP_RESP, EVERYTHING - 1),
-    "a term that is too far ahead": message(MsgType.PRE_VOTE_RESP, TERM + MAX_TERM_STEP + 1),
-    "a commit index beyond the log": message(MsgType.HEARTBEAT, commit=Index(4)),
-    "an entry committed in a term to come": message(MsgType.HEARTBEAT, 9, commit=Index(4)),
-    "a candidate from the future": message(MsgType.VOTE, log_term=Term(4), index=Index(9)),
-    "entries with a gap": message(
-        MsgType.APP, log_term=Term(1), index=BASE, entries=log_of(1, 1)[1:]
+FORGED_MESSAGES = {
+    "a heartbeat without a term": make_message(MsgType.HEARTBEAT, 0),
+    "a vote request without a term": make_message(MsgType.VOTE, 0),
+    "the last term": make_message(MsgType.APP_RESP, UINT64_LIMIT - 1),
+    "a term that is too far ahead": make_message(
+        MsgType.PRE_VOTE_RESP, CURRENT_TERM + MAX_TERM_JUMP + 1
     ),
-    "entries of a term to come": message(
-        MsgType.APP, log_term=Term(1), index=BASE, entries=log_of(9)
+    "a commit index beyond the log": make_message(MsgType.HEARTBEAT, commit=Index(4)),
+    "an entry committed in a term to come": make_message(MsgType.HEARTBEAT, 9, commit=Index(4)),
+    "a candidate from the future": make_message(MsgType.VOTE, log_term=Term(4), index=Index(9)),
+    "entries with a gap": make_message(
+        MsgType.APP, log_term=Term(1), index=BASE_INDEX, entries=make_entries(1, 1)[1:]
     ),
-    "entries whose terms decrease": message(
-        MsgType.APP, log_term=Term(1), index=BASE, entries=log_of(3, 2)
+    "entries of a term to come": make_message(
+        MsgType.APP, log_term=Term(1), index=BASE_INDEX, entries=make_entries(9)
     ),
-    "a proposal of nothing": message(MsgType.PROP, 0),
-    "a proposal with a term": message(MsgType.PROP, 9, entries=[Entry()]),
-    "a read with a term": message(MsgType.READ_INDEX, EVERYTHING - 1, entries=[Entry()]),
-    "an answer from ourselves": message(MsgType.APP_RESP, from_=1, index=Index(2)),
-    "an answer from nobody": message(MsgType.HEARTBEAT_RESP, from_=0),
-    "the disk's answer": message(MsgType.STORAGE_APPEND_RESP, from_=MAX_MEMBER_ID + 2),
-    "a vote from our disk": message(MsgType.VOTE_RESP, from_=MAX_MEMBER_ID + 2),
-    "no snapshot": message(MsgType.SNAP),
-    "a snapshot of a term to come": message(MsgType.SNAP, snapshot=snapshot(1, 2, term=4)),
-    "a snapshot without voters": message(MsgType.SNAP, snapshot=snapshot(learners=(1,))),
-    "a voter that is a learner": message(MsgType.SNAP, snapshot=snapshot(1, 2, learners=(2,))),
-    **{kind.label: message(kind) for kind in (*LOCAL_MSGS, MsgType.FORGET_LEADER)},
+    "entries whose terms decrease": make_message(
+        MsgType.APP, log_term=Term(1), index=BASE_INDEX, entries=make_entries(3, 2)
+    ),
+    "a proposal of nothing": make_message(MsgType.PROP, 0),
+    "a proposal with a term": make_message(MsgType.PROP, 9, entries=[Entry()]),
+    "a read with a term": make_message(MsgType.READ_INDEX, UINT64_LIMIT - 1, entries=[Entry()]),
+    "an answer from ourselves": make_message(MsgType.APP_RESP, from_=1, index=Index(2)),
+    "an answer from nobody": make_message(MsgType.HEARTBEAT_RESP, from_=0),
+    "the disk's answer": make_message(MsgType.STORAGE_APPEND_RESP, from_=MAX_MEMBER_ID + 2),
+    "a vote from our disk": make_message(MsgType.VOTE_RESP, from_=MAX_MEMBER_ID + 2),
+    "no snapshot": make_message(MsgType.SNAP),
+    "a snapshot of a term to come": make_message(
+        MsgType.SNAP, snapshot=make_snapshot(1, 2, term=4)
+    ),
+    "a snapshot without voters": make_message(MsgType.SNAP, snapshot=make_snapshot(learners=(1,))),
+    "a voter that is a learner": make_message(
+        MsgType.SNAP, snapshot=make_snapshot(1, 2, learners=(2,))
+    ),
+    **{msg_type.label: make_message(msg_type) for msg_type in (*LOCAL_MSGS, MsgType.FORGET_LEADER)},
 }
 
 
-@pytest.mark.parametrize("forged", FORGED.values(), ids=list(FORGED))
-def test_what_no_member_says(forged: Message) -> None:
-    assert flaw(lone(1, (1, 2, 3), 1, term=TERM).raft, forged)
+@pytest.mark.parametrize("forged", FORGED_MESSAGES.values(), ids=list(FORGED_MESSAGES))
+def test_forged_message_is_rejected(forged: Message) -> None:
+    assert validate_message(make_node(1, (1, 2, 3), 1, term=CURRENT_TERM).raft, forged)
 
 
-def test_a_leader_is_told_of_nothing_beyond_its_log() -> None:
-    leader = lone(1, (1, 2, 3)).win()
-    answer = message(MsgType.APP_RESP, leader.term, index=leader.last)
-    assert not flaw(leader.raft, answer)
-    answer.index = Index(leader.last + 1)
-    assert flaw(leader.raft, answer)
+def test_ack_beyond_leader_log_is_rejected() -> None:
+    leader = make_node(1, (1, 2, 3)).win_election()
+    response = make_message(MsgType.APP_RESP, leader.term, index=leader.last_index)
+    assert not validate_message(leader.raft, response)
+    response.index = Index(leader.last_index + 1)
+    assert validate_message(leader.raft, response)
 
 
 @pytest.mark.parametrize(
-    "true",
+    "message",
     [
-        message(MsgType.HEARTBEAT, commit=Index(2)),
-        message(MsgType.HEARTBEAT, TERM + MAX_TERM_STEP),
-        message(MsgType.HEARTBEAT, 1, commit=Index(99)),  # answered, and not believed
-        message(MsgType.APP, log_term=Term(2), index=Index(70), commit=Index(90)),
-        message(MsgType.PROP, 0, from_=1, entries=[Entry(data=b"x")]),  # passed on and back
-        message(MsgType.SNAP, snapshot=snapshot(1, 2, learners=(3,))),
+        make_message(MsgType.HEARTBEAT, commit=Index(2)),
+        make_message(MsgType.HEARTBEAT, CURRENT_TERM + MAX_TERM_JUMP),
+        make_message(MsgType.HEARTBEAT, 1, commit=Index(99)),  # answered, and not believed
+        make_message(MsgType.APP, log_term=Term(2), index=Index(70), commit=Index(90)),
+        make_message(MsgType.PROP, 0, from_=1, entries=[Entry(data=b"x")]),  # passed on and back
+        make_message(MsgType.SNAP, snapshot=make_snapshot(1, 2, learners=(3,))),
     ],
 )
-def test_what_they_do_say(true: Message) -> None:
-    assert not flaw(lone(1, (1, 2, 3), 1, term=TERM).raft, true)
+def test_valid_message_is_accepted(message: Message) -> None:
+    assert not validate_message(make_node(1, (1, 2, 3), 1, term=CURRENT_TERM).raft, message)

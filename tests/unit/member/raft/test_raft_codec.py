@@ -43,12 +43,12 @@ conf_states = st.builds(
 )
 metadata = st.builds(SnapshotMetadata, conf_states, uints, uints)
 snapshots = st.builds(Snapshot, payloads, metadata)
-singles = st.builds(ConfChangeSingle, st.sampled_from(ConfChangeType), uints)
+single_changes = st.builds(ConfChangeSingle, st.sampled_from(ConfChangeType), uints)
 changes = st.builds(ConfChange, st.sampled_from(ConfChangeType), uints, payloads, uints)
 changes_v2 = st.builds(
     ConfChangeV2,
     st.sampled_from(ConfChangeTransition),
-    st.lists(singles, max_size=3).map(tuple),
+    st.lists(single_changes, max_size=3).map(tuple),
     payloads,
 )
 
@@ -63,7 +63,7 @@ messages = st.builds(
     index=uints,
     entries=st.lists(entries, max_size=3),
     commit=uints,
-    snapshot=st.none() | snapshots.filter(lambda one: one != Snapshot()),
+    snapshot=st.none() | snapshots.filter(lambda snapshot: snapshot != Snapshot()),
     reject=st.booleans(),
     reject_hint=uints,
     context=payloads,
@@ -73,44 +73,44 @@ messages = st.builds(
 # --- the same values as protobuf messages; ``full`` writes zero fields too
 
 
-def pb_entry(entry: Entry, full: bool) -> Any:
+def to_pb_entry(entry: Entry, with_zeros: bool) -> Any:
     pb = raftpb.Entry()
     for name, value in (("Type", entry.type), ("Term", entry.term), ("Index", entry.index)):
-        set_field(pb, name, value, full)
-    set_field(pb, "Data", entry.data, False)
+        set_pb_field(pb, name, value, with_zeros)
+    set_pb_field(pb, "Data", entry.data, False)
     return pb
 
 
-def set_field(pb: Any, name: str, value: Any, full: bool) -> None:
-    if value or full:
+def set_pb_field(pb: Any, name: str, value: Any, with_zeros: bool) -> None:
+    if value or with_zeros:
         setattr(pb, name, value)
 
 
-def pb_conf_state(state: ConfState, full: bool) -> Any:
+def to_pb_conf_state(state: ConfState, with_zeros: bool) -> Any:
     pb = raftpb.ConfState(
         voters=state.voters,
         learners=state.learners,
         voters_outgoing=state.voters_outgoing,
         learners_next=state.learners_next,
     )
-    set_field(pb, "auto_leave", state.auto_leave, full)
+    set_pb_field(pb, "auto_leave", state.auto_leave, with_zeros)
     return pb
 
 
-def pb_metadata(meta: SnapshotMetadata, full: bool) -> Any:
-    pb = raftpb.SnapshotMetadata(conf_state=pb_conf_state(meta.conf_state, full))
-    set_field(pb, "index", meta.index, full)
-    set_field(pb, "term", meta.term, full)
+def to_pb_snapshot_metadata(meta: SnapshotMetadata, with_zeros: bool) -> Any:
+    pb = raftpb.SnapshotMetadata(conf_state=to_pb_conf_state(meta.conf_state, with_zeros))
+    set_pb_field(pb, "index", meta.index, with_zeros)
+    set_pb_field(pb, "term", meta.term, with_zeros)
     return pb
 
 
-def pb_snapshot(snapshot: Snapshot, full: bool) -> Any:
-    pb = raftpb.Snapshot(metadata=pb_metadata(snapshot.metadata, full))
-    set_field(pb, "data", snapshot.data, False)
+def to_pb_snapshot(snapshot: Snapshot, with_zeros: bool) -> Any:
+    pb = raftpb.Snapshot(metadata=to_pb_snapshot_metadata(snapshot.metadata, with_zeros))
+    set_pb_field(pb, "data", snapshot.data, False)
     return pb
 
 
-def pb_message(m: Message, full: bool) -> Any:
+def to_pb_message(m: Message, with_zeros: bool) -> Any:
     pb = raftpb.Message()
     scalars = {
         "type": m.type,
@@ -124,30 +124,30 @@ def pb_message(m: Message, full: bool) -> Any:
         "rejectHint": m.reject_hint,
     }
     for name, value in scalars.items():
-        set_field(pb, name, value, full)
-    set_field(pb, "context", m.context, False)
-    pb.entries.extend(pb_entry(entry, full) for entry in m.entries)
+        set_pb_field(pb, name, value, with_zeros)
+    set_pb_field(pb, "context", m.context, False)
+    pb.entries.extend(to_pb_entry(entry, with_zeros) for entry in m.entries)
     if m.snapshot is not None:
-        pb.snapshot.CopyFrom(pb_snapshot(m.snapshot, full))
+        pb.snapshot.CopyFrom(to_pb_snapshot(m.snapshot, with_zeros))
     return pb
 
 
-def pb_change(cc: ConfChange, full: bool) -> Any:
+def to_pb_conf_change(cc: ConfChange, with_zeros: bool) -> Any:
     pb = raftpb.ConfChange()
     for name, value in (("id", cc.id), ("type", cc.type), ("node_id", cc.node_id)):
-        set_field(pb, name, value, full)
-    set_field(pb, "context", cc.context, False)
+        set_pb_field(pb, name, value, with_zeros)
+    set_pb_field(pb, "context", cc.context, False)
     return pb
 
 
-def pb_change_v2(cc: ConfChangeV2, full: bool) -> Any:
+def to_pb_conf_change_v2(cc: ConfChangeV2, with_zeros: bool) -> Any:
     pb = raftpb.ConfChangeV2()
-    set_field(pb, "transition", cc.transition, full)
-    set_field(pb, "context", cc.context, False)
+    set_pb_field(pb, "transition", cc.transition, with_zeros)
+    set_pb_field(pb, "context", cc.context, False)
     for single in cc.changes:
-        one = pb.changes.add()
-        set_field(one, "type", single.type, full)
-        set_field(one, "node_id", single.node_id, full)
+        pb_single = pb.changes.add()
+        set_pb_field(pb_single, "type", single.type, with_zeros)
+        set_pb_field(pb_single, "node_id", single.node_id, with_zeros)
     return pb
 
 
@@ -155,15 +155,15 @@ def pb_change_v2(cc: ConfChangeV2, full: bool) -> Any:
 
 
 @given(entries)
-def test_entry(entry):
+def test_entry_codec_matches_protobuf(entry):
     data = codec.encode_entry(entry)
-    assert data == pb_entry(entry, full=True).SerializeToString()
+    assert data == to_pb_entry(entry, with_zeros=True).SerializeToString()
     assert codec.decode_entry(data) == entry
-    assert codec.decode_entry(pb_entry(entry, full=False).SerializeToString()) == entry
+    assert codec.decode_entry(to_pb_entry(entry, with_zeros=False).SerializeToString()) == entry
 
 
 @given(hard_states)
-def test_hard_state(state):
+def test_hard_state_codec_matches_protobuf(state):
     pb = raftpb.HardState(term=state.term, vote=state.vote, commit=state.commit)
     data = codec.encode_hard_state(state)
     assert data == pb.SerializeToString()
@@ -171,76 +171,87 @@ def test_hard_state(state):
 
 
 @given(conf_states)
-def test_conf_state(state):
+def test_conf_state_codec_matches_protobuf(state):
     data = codec.encode_conf_state(state)
-    assert data == pb_conf_state(state, full=True).SerializeToString()
+    assert data == to_pb_conf_state(state, with_zeros=True).SerializeToString()
     assert codec.decode_conf_state(data) == state
-    assert codec.decode_conf_state(pb_conf_state(state, full=False).SerializeToString()) == state
+    assert (
+        codec.decode_conf_state(to_pb_conf_state(state, with_zeros=False).SerializeToString())
+        == state
+    )
 
 
-def test_packed_members_are_read_too():
+def test_packed_member_lists_are_decoded():
     packed = b"\x0a\x03\x01\xac\x02" + b"\x08\x07"
     assert codec.decode_conf_state(packed) == ConfState(voters=(1, 300, 7))
 
 
 @given(snapshots)
-def test_snapshot(snapshot):
+def test_snapshot_codec_matches_protobuf(snapshot):
     data = codec.encode_snapshot(snapshot)
-    assert data == pb_snapshot(snapshot, full=True).SerializeToString()
+    assert data == to_pb_snapshot(snapshot, with_zeros=True).SerializeToString()
     assert codec.decode_snapshot(data) == snapshot
-    assert codec.decode_snapshot(pb_snapshot(snapshot, full=False).SerializeToString()) == snapshot
+    assert (
+        codec.decode_snapshot(to_pb_snapshot(snapshot, with_zeros=False).SerializeToString())
+        == snapshot
+    )
     meta = codec.encode_snapshot_metadata(snapshot.metadata)
     assert codec.decode_snapshot_metadata(meta) == snapshot.metadata
 
 
 @given(changes)
-def test_conf_change(cc):
-    kind, data = codec.encode_conf_change(cc)
-    assert kind is EntryType.CONF_CHANGE
-    assert data == pb_change(cc, full=True).SerializeToString()
-    assert codec.decode_entry_conf_change(Entry(type=kind, data=data)) == cc
-    assert codec.decode_conf_change(pb_change(cc, full=False).SerializeToString()) == cc
+def test_conf_change_codec_matches_protobuf(cc):
+    entry_type, data = codec.encode_conf_change(cc)
+    assert entry_type is EntryType.CONF_CHANGE
+    assert data == to_pb_conf_change(cc, with_zeros=True).SerializeToString()
+    assert codec.decode_entry_conf_change(Entry(type=entry_type, data=data)) == cc
+    assert (
+        codec.decode_conf_change(to_pb_conf_change(cc, with_zeros=False).SerializeToString()) == cc
+    )
 
 
 @given(changes_v2)
-def test_conf_change_v2(cc):
-    kind, data = codec.encode_conf_change(cc)
-    assert kind is EntryType.CONF_CHANGE_V2
-    assert data == pb_change_v2(cc, full=True).SerializeToString()
-    assert codec.decode_entry_conf_change(Entry(type=kind, data=data)) == cc
-    assert codec.decode_conf_change_v2(pb_change_v2(cc, full=False).SerializeToString()) == cc
+def test_conf_change_v2_codec_matches_protobuf(cc):
+    entry_type, data = codec.encode_conf_change(cc)
+    assert entry_type is EntryType.CONF_CHANGE_V2
+    assert data == to_pb_conf_change_v2(cc, with_zeros=True).SerializeToString()
+    assert codec.decode_entry_conf_change(Entry(type=entry_type, data=data)) == cc
+    assert (
+        codec.decode_conf_change_v2(to_pb_conf_change_v2(cc, with_zeros=False).SerializeToString())
+        == cc
+    )
 
 
-def test_a_plain_entry_is_no_conf_change():
+def test_normal_entry_cannot_be_decoded_as_conf_change():
     with pytest.raises(DecodeError, match="EntryNormal is not a configuration change"):
         codec.decode_entry_conf_change(Entry())
 
 
 @given(messages)
-def test_message(m):
+def test_message_codec_matches_protobuf(m):
     data = codec.encode_message(m)
-    assert data == pb_message(m, full=True).SerializeToString()
+    assert data == to_pb_message(m, with_zeros=True).SerializeToString()
     assert codec.decode_message(data) == m
-    assert codec.decode_message(pb_message(m, full=False).SerializeToString()) == m
+    assert codec.decode_message(to_pb_message(m, with_zeros=False).SerializeToString()) == m
 
 
 # --- bytes of real releases
 
 
 @pytest.mark.parametrize("data", ["08 00 10 02 18 02", "10 02 18 02"])
-def test_an_empty_entry_of_3_5_and_of_3_7(data):
+def test_empty_entries_from_etcd35_and_etcd37_are_decoded(data):
     assert codec.decode_entry(bytes.fromhex(data)) == Entry(term=2, index=2)
 
 
-def test_the_empty_snapshot_that_3_5_sends_with_every_message_is_left_out():
-    head = codec.encode_message(Message(MsgType.HEARTBEAT, 2, 1, 3, commit=7))
+def test_empty_snapshot_in_etcd35_message_decodes_as_none():
+    encoded = codec.encode_message(Message(MsgType.HEARTBEAT, 2, 1, 3, commit=7))
     empty = bytes.fromhex("4a 0a 12 08 0a 02 28 00 10 00 18 00")
-    m = codec.decode_message(head + empty)
+    m = codec.decode_message(encoded + empty)
     assert m == Message(MsgType.HEARTBEAT, 2, 1, 3, commit=7)
     assert m.snapshot is None
 
 
-def test_unknown_fields_are_passed_over():
+def test_unknown_fields_are_skipped():
     unknown = b"\xa0\x06\x01" + b"\xaa\x06\x02hi" + b"\xa9\x06" + bytes(8) + b"\xad\x06" + bytes(4)
     entry = Entry(5, 6, data=b"x")
     assert codec.decode_entry(codec.encode_entry(entry) + unknown) == entry
@@ -248,30 +259,30 @@ def test_unknown_fields_are_passed_over():
     assert codec.decode_message(unknown + codec.encode_message(m)) == m
 
 
-def test_the_entry_cache_is_bounded():
+def test_entry_header_cache_is_bounded():
     for term in range(1000):
         entry = Entry(term, 1 << 20, data=b"x")
-        assert codec.encode_entry(entry) == pb_entry(entry, full=True).SerializeToString()
-    assert len(codec._heads) <= codec._MOST_HEADS
+        assert codec.encode_entry(entry) == to_pb_entry(entry, with_zeros=True).SerializeToString()
+    assert len(codec._entry_headers) <= codec._MAX_CACHED_ENTRY_HEADERS
 
 
 @settings(max_examples=10)
 @given(st.lists(st.tuples(uints, uints), min_size=1))
-def test_the_caches_of_messages_are_bounded(pairs):
+def test_message_caches_are_bounded(pairs):
     for to, from_ in pairs:
         m = Message(MsgType.APP_RESP, to, from_, 7)
         assert codec.decode_message(codec.encode_message(m)) == m
     for to in range(1 << 63, (1 << 63) + 1000):
         m = Message(MsgType.APP_RESP, to, to + 5, 7)
         assert codec.decode_message(codec.encode_message(m)) == m
-    assert len(codec._message_heads) <= codec._MOST_PARTS
-    assert len(codec._member_ids) <= codec._MOST_PARTS
+    assert len(codec._message_headers) <= codec._MAX_CACHED_MESSAGE_PARTS
+    assert len(codec._member_ids) <= codec._MAX_CACHED_MESSAGE_PARTS
 
 
 # --- the short path of entries that follow each other
 
 
-def outcome(decode, *args):
+def decode_or_error_text(decode, *args):
     try:
         return decode(*args)
     except DecodeError as error:
@@ -279,48 +290,54 @@ def outcome(decode, *args):
 
 
 @given(entries, st.binary(max_size=3))
-def test_an_entry_that_was_expected(entry, around):
+def test_entry_is_decoded_with_right_or_wrong_expected_index(entry, padding):
     raw = codec.encode_entry(entry)
-    buf = around + raw + around
-    start, end = len(around), len(around) + len(raw)
-    assert codec.decode_next_entry(buf, start, end, entry.term, entry.index) == entry
-    assert codec.decode_next_entry(buf, start, end, entry.term, entry.index + 1) == entry
+    buf = padding + raw + padding
+    start, end = len(padding), len(padding) + len(raw)
+    assert codec.decode_expected_entry(buf, start, end, entry.term, entry.index) == entry
+    assert codec.decode_expected_entry(buf, start, end, entry.term, entry.index + 1) == entry
     assert codec.decode_entry(buf, start, end) == entry
 
 
 @pytest.mark.interpreted_only
-def test_an_expected_entry_is_not_parsed(monkeypatch):
-    monkeypatch.setattr(codec, "_read_entry", None)
+def test_expected_entry_bypasses_full_parser(monkeypatch):
+    monkeypatch.setattr(codec, "_parse_entry", None)
     for size in (1, 127, 128, 16383):
         entry = Entry(3, 1 << 20, data=b"x" * size)
-        for raw in (codec.encode_entry(entry), pb_entry(entry, full=False).SerializeToString()):
-            assert codec.decode_next_entry(raw, 0, len(raw), 3, 1 << 20) == entry
+        for raw in (
+            codec.encode_entry(entry),
+            to_pb_entry(entry, with_zeros=False).SerializeToString(),
+        ):
+            assert codec.decode_expected_entry(raw, 0, len(raw), 3, 1 << 20) == entry
 
 
 @given(entries, st.data())
-def test_damage_shows_on_the_short_path_as_on_the_other(entry, data):
+def test_fast_and_slow_paths_agree_on_corrupt_entry(entry, data):
     raw = bytearray(codec.encode_entry(entry))
     raw[data.draw(st.integers(0, min(40, len(raw)) - 1))] = data.draw(st.integers(0, 255))
     end = data.draw(st.integers(0, len(raw)))
-    damaged = bytes(raw)
-    expected = outcome(codec.decode_entry, damaged, 0, end)
-    assert outcome(codec.decode_next_entry, damaged, 0, end, entry.term, entry.index) == expected
+    corrupt = bytes(raw)
+    expected = decode_or_error_text(codec.decode_entry, corrupt, 0, end)
+    assert (
+        decode_or_error_text(codec.decode_expected_entry, corrupt, 0, end, entry.term, entry.index)
+        == expected
+    )
 
 
 # --- damaged bytes
 
 
 @given(messages, st.data())
-def test_a_damaged_message_is_refused_or_read_but_never_worse(m, data):
+def test_corrupt_message_raises_only_decode_error(m, data):
     raw = bytearray(codec.encode_message(m))
-    place = data.draw(st.integers(0, len(raw) - 1))
-    raw[place] = data.draw(st.integers(0, 255))
+    offset = data.draw(st.integers(0, len(raw) - 1))
+    raw[offset] = data.draw(st.integers(0, 255))
     with suppress(DecodeError):
         codec.decode_message(bytes(raw[: data.draw(st.integers(0, len(raw)))]))
 
 
 @pytest.mark.parametrize(
-    ("decode", "data", "complaint"),
+    ("decode", "data", "error_text"),
     [
         (codec.decode_entry, b"\x22\x05abc", "truncated entry"),
         (codec.decode_entry, b"\x10", "bad varint"),
@@ -335,15 +352,15 @@ def test_a_damaged_message_is_refused_or_read_but_never_worse(m, data):
         (codec.decode_conf_change_v2, b"\x08\x03", "ConfChangeTransition has no value 3"),
     ],
 )
-def test_what_is_wrong_is_said(decode, data, complaint):
-    with pytest.raises(DecodeError, match=complaint):
+def test_decode_error_describes_problem(decode, data, error_text):
+    with pytest.raises(DecodeError, match=error_text):
         decode(data)
 
 
-def test_the_fields_for_the_storage_of_etcd_are_ignored():
+def test_etcd_local_storage_fields_are_ignored():
     m = Message(MsgType.APP_RESP, index=5)
-    sent = pb_message(m, full=False)
-    sent.responses.append(pb_message(m, full=False))
+    sent = to_pb_message(m, with_zeros=False)
+    sent.responses.append(to_pb_message(m, with_zeros=False))
     sent.vote = 7
     assert codec.decode_message(sent.SerializeToString()) == m
 

@@ -9,10 +9,10 @@ import pytest
 
 import kvorum.member.raft
 
-FILES = sorted(Path(kvorum.member.raft.__file__).parent.glob("*.py"))
+RAFT_SOURCE_FILES = sorted(Path(kvorum.member.raft.__file__).parent.glob("*.py"))
 
 # ``random`` is there for the type of the generator that is passed in, and its default.
-ALLOWED = {
+ALLOWED_IMPORTS = {
     "__future__",
     "collections",
     "collections.abc",
@@ -26,23 +26,27 @@ ALLOWED = {
 }
 
 
-def imported(file: Path) -> set[str]:
-    found = set()
+def get_imported_modules(file: Path) -> set[str]:
+    modules = set()
     for node in ast.walk(ast.parse(file.read_text())):
         if isinstance(node, ast.Import):
-            found |= {name.name for name in node.names}
+            modules |= {name.name for name in node.names}
         elif isinstance(node, ast.ImportFrom):
-            found.add(node.module or "")
-    return found
+            modules.add(node.module or "")
+    return modules
 
 
-@pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
-def test_imports(file):
-    strangers = {
-        name for name in imported(file) - ALLOWED if not name.startswith("kvorum.member.raft")
+@pytest.mark.parametrize("file", RAFT_SOURCE_FILES, ids=lambda file: file.stem)
+def test_module_has_only_allowed_imports(file):
+    forbidden = {
+        name
+        for name in get_imported_modules(file) - ALLOWED_IMPORTS
+        if not name.startswith("kvorum.member.raft")
     }
-    assert strangers == set()
+    assert forbidden == set()
 
 
-def test_only_the_settings_know_a_random_source():
-    assert [file.stem for file in FILES if "random" in imported(file)] == ["config"]
+def test_only_config_imports_random():
+    assert [file.stem for file in RAFT_SOURCE_FILES if "random" in get_imported_modules(file)] == [
+        "config"
+    ]

@@ -7,59 +7,61 @@ from hypothesis import strategies as st
 
 from kvorum.member.raft.quorum import (
     VoteResult,
+    compute_joint_quorum_index,
+    compute_majority_index,
     format_voters,
-    joint_index,
-    joint_vote,
-    majority_index,
-    majority_vote,
+    tally_joint_vote,
+    tally_majority_vote,
 )
 from kvorum.member.raft.types import NO_LIMIT
 from tests.unit.member.raft.raftlab import naive_quorum
 
-members = st.integers(1, 9)
-voter_sets = st.frozensets(members, max_size=7)
-acks = st.dictionaries(members, st.integers(0, 12))
-ballots = st.dictionaries(members, st.booleans())
+member_ids = st.integers(1, 9)
+voter_sets = st.frozensets(member_ids, max_size=7)
+acks = st.dictionaries(member_ids, st.integers(0, 12))
+ballots = st.dictionaries(member_ids, st.booleans())
 
 
 @given(voter_sets, acks)
-def test_committed_index(voters, acked):
-    assert majority_index(voters, acked) == naive_quorum.committed_index(voters, acked)
+def test_committed_index_matches_naive_implementation(voters, acked):
+    assert compute_majority_index(voters, acked) == naive_quorum.compute_committed_index(
+        voters, acked
+    )
 
 
 @given(voter_sets, voter_sets, acks)
-def test_joint_committed_index(incoming, outgoing, acked):
-    halves = [naive_quorum.committed_index(half, acked) for half in (incoming, outgoing)]
-    assert joint_index(incoming, outgoing, acked) == min(halves)
+def test_joint_committed_index_is_minimum_of_both_configs(incoming, outgoing, acked):
+    halves = [naive_quorum.compute_committed_index(half, acked) for half in (incoming, outgoing)]
+    assert compute_joint_quorum_index(incoming, outgoing, acked) == min(halves)
 
 
 @given(voter_sets, ballots)
-def test_vote_result(voters, votes):
-    assert majority_vote(voters, votes) is naive_quorum.vote_result(voters, votes)
+def test_vote_result_matches_naive_implementation(voters, votes):
+    assert tally_majority_vote(voters, votes) is naive_quorum.compute_vote_result(voters, votes)
 
 
 @given(voter_sets, voter_sets, ballots)
-def test_joint_vote_result(incoming, outgoing, votes):
-    halves = {naive_quorum.vote_result(half, votes) for half in (incoming, outgoing)}
+def test_joint_vote_requires_majority_in_both_configs(incoming, outgoing, votes):
+    halves = {naive_quorum.compute_vote_result(half, votes) for half in (incoming, outgoing)}
     expected = next(
         result
         for result in (VoteResult.LOST, VoteResult.PENDING, VoteResult.WON)
         if result in halves
     )
-    assert joint_vote(incoming, outgoing, votes) is expected
+    assert tally_joint_vote(incoming, outgoing, votes) is expected
 
 
 @given(voter_sets, ballots, ballots)
-def test_a_decided_election_stays_decided(voters, votes, later):
-    result = majority_vote(voters, votes)
+def test_late_votes_do_not_change_decided_election(voters, votes, later_votes):
+    result = tally_majority_vote(voters, votes)
     if result is not VoteResult.PENDING:
-        assert majority_vote(voters, {**later, **votes}) is result
+        assert tally_majority_vote(voters, {**later_votes, **votes}) is result
 
 
-def test_nobody_agrees_to_everything():
-    assert majority_index(frozenset(), {}) == NO_LIMIT
-    assert majority_vote(frozenset(), {}) is VoteResult.WON
+def test_empty_voter_set_always_has_quorum():
+    assert compute_majority_index(frozenset(), {}) == NO_LIMIT
+    assert tally_majority_vote(frozenset(), {}) is VoteResult.WON
 
 
-def test_ids_are_shown_in_hexadecimal():
+def test_voter_ids_are_formatted_in_hex():
     assert format_voters(frozenset({10, 2, 255})) == "(2 a ff)"

@@ -6,11 +6,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.common.pb import raftpb
-from kvorum.member.raft.sizes import entries_size, entry_size, payload_size, take
+from kvorum.member.raft.sizes import entries_size, entry_size, payload_size, slice_entries_by_size
 from kvorum.member.raft.types import NO_LIMIT, Entry, EntryType
 
 
-def protobuf_size(entry: Entry) -> int:
+def compute_protobuf_size(entry: Entry) -> int:
     """The size that etcd 3.7 counts: a plain entry has no type field, an empty one no data."""
     pb = raftpb.Entry(Term=entry.term, Index=entry.index)
     if entry.type:
@@ -21,32 +21,32 @@ def protobuf_size(entry: Entry) -> int:
 
 
 @st.composite
-def batches(draw: st.DrawFn) -> list[Entry]:
+def entry_batches(draw: st.DrawFn) -> list[Entry]:
     """Consecutive entries, often all alike, with growing terms."""
-    first = draw(st.sampled_from([1, 120, 16380, 1 << 40]) | st.integers(1, 1 << 62))
+    first_index = draw(st.sampled_from([1, 120, 16380, 1 << 40]) | st.integers(1, 1 << 62))
     term = draw(st.sampled_from([1, 126, 16382]))
-    alike = draw(st.booleans())
+    uniform = draw(st.booleans())
     entries = []
-    for place in range(draw(st.integers(0, 12))):
-        term += 0 if alike else draw(st.integers(0, 1))
-        size = 10 if alike else draw(st.sampled_from([0, 1, 126, 127, 128, 129, 16400]))
-        kind = EntryType.NORMAL if alike else draw(st.sampled_from(EntryType))
-        entries.append(Entry(term, first + place, kind, b"x" * size))
+    for offset in range(draw(st.integers(0, 12))):
+        term += 0 if uniform else draw(st.integers(0, 1))
+        size = 10 if uniform else draw(st.sampled_from([0, 1, 126, 127, 128, 129, 16400]))
+        entry_type = EntryType.NORMAL if uniform else draw(st.sampled_from(EntryType))
+        entries.append(Entry(term, first_index + offset, entry_type, b"x" * size))
     return entries
 
 
-@given(batches())
-def test_sizes_are_protobufs(entries):
-    assert [entry_size(e) for e in entries] == [protobuf_size(e) for e in entries]
-    assert entries_size(entries) == sum(protobuf_size(e) for e in entries)
+@given(entry_batches())
+def test_entry_sizes_match_protobuf(entries):
+    assert [entry_size(e) for e in entries] == [compute_protobuf_size(e) for e in entries]
+    assert entries_size(entries) == sum(compute_protobuf_size(e) for e in entries)
     assert payload_size(entries) == sum(len(e.data) for e in entries)
 
 
-@given(batches(), st.integers(0, 40000), st.data())
-def test_take_is_the_longest_prefix_that_fits(entries, limit, data):
+@given(entry_batches(), st.integers(0, 40000), st.data())
+def test_slice_by_size_returns_longest_prefix_that_fits(entries, limit, data):
     start = data.draw(st.integers(0, len(entries)))
     stop = data.draw(st.integers(start, len(entries)))
-    taken = take(entries, start, stop, limit)
+    taken = slice_entries_by_size(entries, start, stop, limit)
     assert taken == entries[start : start + len(taken)]
     assert bool(taken) == (start < stop)
     if len(taken) > 1:
@@ -55,11 +55,11 @@ def test_take_is_the_longest_prefix_that_fits(entries, limit, data):
         assert entries_size(entries[start : start + len(taken) + 1]) > limit
 
 
-def test_take_over_several_pages():
+def test_slice_by_size_spans_multiple_pages():
     entries = [Entry(1, index, data=b"x" * 10) for index in range(1, 5001)]
     size = entries_size(entries[:3000])
-    assert len(take(entries, 0, 5000, size)) == 3000
-    assert len(take(entries, 0, 5000, size - 1)) == 2999
-    assert len(take(entries, 0, 5000, NO_LIMIT)) == 5000
-    assert take(entries, 0, 5000, entries_size(entries)) == entries
-    assert take(entries, 0, 2048, size) == entries[:2048]
+    assert len(slice_entries_by_size(entries, 0, 5000, size)) == 3000
+    assert len(slice_entries_by_size(entries, 0, 5000, size - 1)) == 2999
+    assert len(slice_entries_by_size(entries, 0, 5000, NO_LIMIT)) == 5000
+    assert slice_entries_by_size(entries, 0, 5000, entries_size(entries)) == entries
+    assert slice_entries_by_size(entries, 0, 2048, size) == entries[:2048]

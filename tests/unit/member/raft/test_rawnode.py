@@ -11,8 +11,8 @@ from kvorum.member.raft import membership
 from kvorum.member.raft.config import Config
 from kvorum.member.raft.errors import (
     ConfChangeError,
-    InvariantViolation,
-    StepPeerNotFound,
+    InvariantViolationError,
+    StepPeerNotFoundError,
 )
 from kvorum.member.raft.read_only import ReadOnlyOption
 from kvorum.member.raft.storage import MemoryStorage
@@ -30,16 +30,23 @@ from kvorum.member.raft.types import (
     Message,
     MsgType,
 )
-from tests.unit.member.raft.raftlab.driver import BASE, Driver, ids, lone, network, storage_with
+from tests.unit.member.raft.raftlab.driver import (
+    BASE_INDEX,
+    RaftNodeDriver,
+    make_network,
+    make_node,
+    make_storage,
+    to_member_ids,
+)
 
-LAST = {"log_term": Term(1), "index": BASE}
+BASE_LOG_POSITION = {"log_term": Term(1), "index": BASE_INDEX}
 
 
 # --- configuration
 
 
 @pytest.mark.parametrize(
-    ("wrong", "complaint"),
+    ("overrides", "error_text"),
     [
         ({"id": 0}, "cannot use none as id"),
         ({"id": MAX_MEMBER_ID + 1}, "cannot use local target as id"),
@@ -50,28 +57,31 @@ LAST = {"log_term": Term(1), "index": BASE}
         ({"read_only_option": ReadOnlyOption.LEASE_BASED}, "CheckQuorum must be enabled"),
     ],
 )
-def test_settings_that_cannot_work_are_refused(wrong, complaint):
-    good = Config(id=MemberID(1), storage=MemoryStorage())
-    with pytest.raises(ValueError, match=complaint):
-        replace(good, **wrong)
+def test_invalid_config_is_rejected(overrides, error_text):
+    valid_config = Config(id=MemberID(1), storage=MemoryStorage())
+    with pytest.raises(ValueError, match=error_text):
+        replace(valid_config, **overrides)
 
 
 # --- what must be written
 
 
-def test_a_new_term_must_be_synced():
-    member = lone()
+def test_new_term_requires_sync():
+    member = make_node()
     member.receive(MsgType.HEARTBEAT, 2, 1)
     write = member.node.take_unstable()
-    assert (write.hard_state, write.must_sync) == (HardState(Term(1), MemberID(0), BASE), True)
+    assert (write.hard_state, write.must_sync) == (
+        HardState(Term(1), MemberID(0), BASE_INDEX),
+        True,
+    )
     assert member.node.take_unstable() is None
     assert [m.type for m in member.node.take_messages()] == [MsgType.HEARTBEAT_RESP]
     assert not member.node.has_output()
 
 
-def test_a_commit_index_alone_needs_no_sync():
-    leader = lone(1, (1, 2)).win()
-    leader.receive(MsgType.APP_RESP, 2, 1, index=leader.last)
+def test_commit_index_change_does_not_require_sync():
+    leader = make_node(1, (1, 2)).win_election()
+    leader.receive(MsgType.APP_RESP, 2, 1, index=leader.last_index)
     write = leader.node.take_unstable()
     assert (write.hard_state.commit, write.must_sync) == (2, False)
 
@@ -79,109 +89,111 @@ def test_a_commit_index_alone_needs_no_sync():
 # --- which messages may come from outside
 
 
-@pytest.mark.parametrize("kind", sorted(LOCAL_MSGS))
-def test_the_local_messages_of_etcd_have_no_effect(kind):
-    leader = lone().win().acknowledge(2, 3).propose(b"a")
+@pytest.mark.parametrize("msg_type", sorted(LOCAL_MSGS))
+def test_etcd_local_messages_have_no_effect(msg_type):
+    leader = make_node().win_election().receive_acks(2, 3).propose(b"a")
     leader.node.take_messages()
     leader.node.take_unstable()
     before = str(leader.raft.log), str(leader.node.progress()[2])
-    leader.receive(kind, 2, 1, index=leader.last, log_term=Term(1))
+    leader.receive(msg_type, 2, 1, index=leader.last_index, log_term=Term(1))
     assert (str(leader.raft.log), str(leader.node.progress()[2])) == before
     assert not leader.node.has_output()
 
 
-@pytest.mark.parametrize("kind", sorted(RESPONSE_MSGS))
-def test_strangers_may_not_answer(kind):
-    with pytest.raises(StepPeerNotFound, match="peer not found"):
-        lone().receive(kind, 9, 1)
+@pytest.mark.parametrize("msg_type", sorted(RESPONSE_MSGS))
+def test_responses_from_non_members_are_rejected(msg_type):
+    with pytest.raises(StepPeerNotFoundError, match="peer not found"):
+        make_node().receive(msg_type, 9, 1)
 
 
 # --- the core's own rules for sending
 
 
-def test_messages_keep_the_rules_of_terms():
-    raft = lone(1, (1, 2), term=3).raft
-    with pytest.raises(InvariantViolation, match="term should be set when sending MsgVote"):
+def test_send_validates_term_and_recipient():
+    raft = make_node(1, (1, 2), term=3).raft
+    with pytest.raises(InvariantViolationError, match="term should be set when sending MsgVote"):
         raft.send(Message(MsgType.VOTE, MemberID(2)))
-    with pytest.raises(InvariantViolation, match="term should not be set when sending MsgApp"):
+    with pytest.raises(InvariantViolationError, match="term should not be set when sending MsgApp"):
         raft.send(Message(MsgType.APP, MemberID(2), term=Term(2)))
-    with pytest.raises(InvariantViolation, match="should not be self-addressed"):
+    with pytest.raises(InvariantViolationError, match="should not be self-addressed"):
         raft.send(Message(MsgType.APP, MemberID(1)))
 
 
 # --- starting
 
 
-def test_a_member_restarts_where_it_was():
-    net = network().elect(1)
+def test_restart_restores_hard_state_and_applied_index():
+    net = make_network().elect(1)
     net[1].propose(b"a", b"b")
-    net.run()
+    net.deliver_all()
     old = net[2]
-    again = Driver(2, old.storage, applied=3)
-    assert again.raft.hard_state() == old.raft.hard_state()
-    assert again.raft.log.applied == 3
-    assert [e.data for e in again.settle().applied] == [b"b"]
+    restarted = RaftNodeDriver(2, old.storage, applied=3)
+    assert restarted.raft.hard_state() == old.raft.hard_state()
+    assert restarted.raft.log.applied == 3
+    assert [e.data for e in restarted.run_until_idle().applied] == [b"b"]
 
 
 @pytest.mark.parametrize("commit", [1, 9])
-def test_a_commit_index_outside_the_log_is_a_corrupted_disk(commit):
-    storage = storage_with(ConfState(voters=ids(1)), 1, base=5)
+def test_startup_rejects_commit_index_outside_log(commit):
+    storage = make_storage(ConfState(voters=to_member_ids(1)), 1, base=5)
     storage.set_hard_state(HardState(Term(1), MemberID(0), Index(commit)))
-    with pytest.raises(InvariantViolation, match=r"state.commit \d is out of range \[5, 6\]"):
-        Driver(1, storage, applied=5)
+    with pytest.raises(InvariantViolationError, match=r"state.commit \d is out of range \[5, 6\]"):
+        RaftNodeDriver(1, storage, applied=5)
 
 
-def test_a_restored_configuration_is_compared_with_the_stored_one():
-    storage = storage_with(ConfState(voters=ids(1, 2), learners=ids(2)))
-    with pytest.raises(InvariantViolation, match="not equivalent"):
-        Driver(1, storage)
+def test_startup_rejects_inconsistent_conf_state():
+    storage = make_storage(ConfState(voters=to_member_ids(1, 2), learners=to_member_ids(2)))
+    with pytest.raises(InvariantViolationError, match="not equivalent"):
+        RaftNodeDriver(1, storage)
 
 
 # --- membership through the node
 
 
-def test_a_change_that_does_not_fit_is_replaced_and_says_so_to_its_proposer():
-    leader = lone(1, (1, 2)).win().acknowledge(2)
+def test_invalid_conf_change_becomes_empty_entry_with_same_local_context():
+    leader = make_node(1, (1, 2)).win_election().receive_acks(2)
     marker = object()
-    leader.propose_change(None, marker)
-    leader.settle().acknowledge(2)
-    refused = leader.applied[-1]
-    assert (refused.type, refused.data) == (0, b"")
-    assert refused.local is marker
+    leader.propose_conf_change(None, marker)
+    leader.run_until_idle().receive_acks(2)
+    rejected = leader.applied[-1]
+    assert (rejected.type, rejected.data) == (0, b"")
+    assert rejected.local is marker
 
 
-def test_plain_entries_and_a_change_can_be_proposed_together():
-    logged = Lines()
-    leader = lone(1, (1, 2), logger=logged).win().acknowledge(2)
+def test_normal_entries_and_conf_change_can_be_proposed_together():
+    logger = RecordingLogger()
+    leader = make_node(1, (1, 2), logger=logger).win_election().receive_acks(2)
     context = b'it\'s "so"\n'
     entries = [
-        membership.proposal(ConfChange(node_id=MemberID(3))),
+        membership.make_conf_change_entry(ConfChange(node_id=MemberID(3))),
         Entry(data=b"between"),
-        membership.proposal(ConfChange(node_id=MemberID(4), context=context)),
+        membership.make_conf_change_entry(ConfChange(node_id=MemberID(4), context=context)),
     ]
     leader.node.propose(entries)
-    leader.settle().acknowledge(2)
+    leader.run_until_idle().receive_acks(2)
     assert leader.raft.tracker.config.voters == {1, 2, 3}
-    assert leader.data() == [b"between"]
-    assert logged.lines[-2] == (
+    assert leader.applied_data() == [b"between"]
+    assert logger.lines[-2] == (
         "1 ignoring conf change transition:ConfChangeTransitionAuto "
         'changes:{type:ConfChangeAddNode node_id:4} context:"it\'s \\"so\\"\\n" '
         "at config voters=(1 2): possible unapplied conf change at index 3 (applied to 2)"
     )
 
 
-def test_a_new_leader_takes_no_change_beside_the_one_in_its_log():
+def test_new_leader_rejects_conf_change_while_inherited_one_is_pending():
     """Which a former leader has left there, and which may still be committed."""
-    left = membership.proposal(ConfChange(node_id=MemberID(4)))
-    left.term, left.index = Term(1), Index(2)
-    member = lone(1, (1, 2, 3)).receive(MsgType.APP, 2, 1, entries=[left], **LAST)
-    member.settle().win()
-    member.propose_change(ConfChange(node_id=MemberID(5)))
-    member.settle().acknowledge(2, 3)
+    inherited = membership.make_conf_change_entry(ConfChange(node_id=MemberID(4)))
+    inherited.term, inherited.index = Term(1), Index(2)
+    member = make_node(1, (1, 2, 3)).receive(
+        MsgType.APP, 2, 1, entries=[inherited], **BASE_LOG_POSITION
+    )
+    member.run_until_idle().win_election()
+    member.propose_conf_change(ConfChange(node_id=MemberID(5)))
+    member.run_until_idle().receive_acks(2, 3)
     assert member.raft.tracker.config.voters == {1, 2, 3, 4}
 
 
-class Lines:
+class RecordingLogger:
     """A logger that keeps what it is told."""
 
     def __init__(self) -> None:
@@ -193,42 +205,44 @@ class Lines:
     debug = warn = error = info
 
 
-def test_a_leader_without_voters_does_nothing():
-    leader = lone(1, (1,)).win()
+def test_leader_without_voters_sends_nothing():
+    leader = make_node(1, (1,)).win_election()
     tracker = leader.raft.tracker
     config = tracker.config._replace(voters=frozenset())
-    assert membership.switch(leader.raft, (config, tracker.progress)).voters == ()
-    assert leader.take() == []
+    assert membership.switch_to_config(leader.raft, (config, tracker.progress)).voters == ()
+    assert leader.take_sent() == []
 
 
-def test_an_unchecked_change_is_appended_and_refused_when_it_is_applied():
-    leader = lone(1, (1, 2), disable_conf_change_validation=True).win().acknowledge(2)
-    leader.propose_change(None)
-    with pytest.raises(ConfChangeError, match="can't leave a non-joint config"):
-        leader.settle().acknowledge(2)
-
-
-def test_a_joint_configuration_is_not_left_while_leadership_is_handed_over():
-    leader = lone(1, (1, 2, 3)).win().acknowledge(2, 3)
-    changes = tuple(
-        ConfChangeSingle(kind, MemberID(member))
-        for kind, member in ((ConfChangeType.ADD_NODE, 4), (ConfChangeType.REMOVE_NODE, 3))
+def test_unvalidated_conf_change_fails_when_applied():
+    leader = (
+        make_node(1, (1, 2), disable_conf_change_validation=True).win_election().receive_acks(2)
     )
-    leader.propose_change(ConfChangeV2(changes=changes))
-    leader.settle()
+    leader.propose_conf_change(None)
+    with pytest.raises(ConfChangeError, match="can't leave a non-joint config"):
+        leader.run_until_idle().receive_acks(2)
+
+
+def test_joint_config_is_not_left_during_leader_transfer():
+    leader = make_node(1, (1, 2, 3)).win_election().receive_acks(2, 3)
+    changes = tuple(
+        ConfChangeSingle(change_type, MemberID(member))
+        for change_type, member in ((ConfChangeType.ADD_NODE, 4), (ConfChangeType.REMOVE_NODE, 3))
+    )
+    leader.propose_conf_change(ConfChangeV2(changes=changes))
+    leader.run_until_idle()
     leader.raft.lead_transferee = MemberID(2)
-    leader.acknowledge(2, 3, index=leader.last)
-    assert leader.raft.tracker.config.joint()
-    assert leader.last == 3
+    leader.receive_acks(2, 3, index=leader.last_index)
+    assert leader.raft.tracker.config.is_joint()
+    assert leader.last_index == 3
     leader.tick(10)
     leader.raft.lead_transferee = MemberID(0)
-    leader.propose(b"next").settle().acknowledge(2, 3)
-    leader.acknowledge(2, 3, 4)
+    leader.propose(b"next").run_until_idle().receive_acks(2, 3)
+    leader.receive_acks(2, 3, 4)
     assert str(leader.raft.tracker.config) == "voters=(1 2 4)"
 
 
-def test_a_removed_transferee_ends_the_transfer():
-    leader = lone(1, (1, 2, 3)).win().acknowledge(2, 3)
+def test_removing_transferee_aborts_transfer():
+    leader = make_node(1, (1, 2, 3)).win_election().receive_acks(2, 3)
     leader.raft.lead_transferee = MemberID(3)
     leader.node.apply_conf_change(ConfChange(ConfChangeType.REMOVE_NODE, MemberID(3)))
     assert leader.raft.lead_transferee == 0

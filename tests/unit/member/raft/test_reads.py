@@ -6,171 +6,171 @@ import pytest
 
 from kvorum.common.types import Index, MemberID
 from kvorum.member.raft import reads
-from kvorum.member.raft.read_only import ReadOnly, ReadOnlyOption
-from kvorum.member.raft.tracker import TrackedConfig
+from kvorum.member.raft.read_only import ReadIndexQueue, ReadOnlyOption
+from kvorum.member.raft.tracker import MembershipConfig
 from kvorum.member.raft.types import ConfChange, ConfChangeType, Entry, Message, MsgType, StateType
-from tests.unit.member.raft.raftlab.driver import Driver, lone, network
+from tests.unit.member.raft.raftlab.driver import RaftNodeDriver, make_network, make_node
 
-LEASE = {"check_quorum": True, "read_only_option": ReadOnlyOption.LEASE_BASED}
-
-
-def answers(member: Driver) -> list[tuple[int, bytes]]:
-    member.settle()
-    return [(read.index, read.context) for read in member.reads]
+LEASE_READ_CONFIG = {"check_quorum": True, "read_only_option": ReadOnlyOption.LEASE_BASED}
 
 
-@pytest.mark.parametrize("config", [{}, LEASE])
-@pytest.mark.parametrize("asker", [1, 2])
-def test_every_member_gets_the_leaders_commit_index(config, asker):
-    net = network(3, **config).elect(1)
+def get_read_states(member: RaftNodeDriver) -> list[tuple[int, bytes]]:
+    member.run_until_idle()
+    return [(read.index, read.context) for read in member.read_states]
+
+
+@pytest.mark.parametrize("config", [{}, LEASE_READ_CONFIG])
+@pytest.mark.parametrize("reader_id", [1, 2])
+def test_read_index_returns_leader_commit_index_on_every_member(config, reader_id):
+    net = make_network(3, **config).elect(1)
     net[1].propose(b"data")
-    net.run()
-    net[asker].node.read_index(b"who")
-    net.run()
-    assert answers(net[asker]) == [(net[1].committed, b"who")]
+    net.deliver_all()
+    net[reader_id].node.read_index(b"who")
+    net.deliver_all()
+    assert get_read_states(net[reader_id]) == [(net[1].committed, b"who")]
 
 
-def test_a_lease_answers_without_a_message():
-    leader = lone(1, (1, 2, 3), **LEASE).win().acknowledge(2, 3)
-    leader.take()
+def test_lease_based_read_sends_no_messages():
+    leader = make_node(1, (1, 2, 3), **LEASE_READ_CONFIG).win_election().receive_acks(2, 3)
+    leader.take_sent()
     leader.node.read_index(b"r")
-    assert leader.take() == []
-    assert answers(leader) == [(leader.committed, b"r")]
+    assert leader.take_sent() == []
+    assert get_read_states(leader) == [(leader.committed, b"r")]
 
 
-def test_a_leader_that_is_cut_off_answers_nothing():
-    net = network().elect(1)
-    net.cut_off(1)
+def test_isolated_leader_does_not_serve_reads():
+    net = make_network().elect(1)
+    net.isolate(1)
     net[1].node.read_index(b"r")
-    net.beat(1)
-    assert answers(net[1]) == []
+    net.send_heartbeat(1)
+    assert get_read_states(net[1]) == []
     net.heal()
-    net.beat(1)
-    assert answers(net[1]) == [(net[1].committed, b"r")]
+    net.send_heartbeat(1)
+    assert get_read_states(net[1]) == [(net[1].committed, b"r")]
 
 
-def test_one_round_confirms_all_reads_before_it():
-    leader = lone(1, (1, 2, 3)).win().acknowledge(2, 3)
+def test_heartbeat_round_confirms_all_earlier_reads():
+    leader = make_node(1, (1, 2, 3)).win_election().receive_acks(2, 3)
     for context in (b"a", b"b", b"c"):
         leader.node.read_index(context)
-    beats = [m for m in leader.take(MsgType.HEARTBEAT) if m.to == 2]
-    leader.receive(MsgType.HEARTBEAT_RESP, 2, 1, context=beats[1].context)
-    assert [context for _, context in answers(leader)] == [b"a", b"b"]
-    leader.receive(MsgType.HEARTBEAT_RESP, 3, 1, context=beats[0].context)
-    assert len(answers(leader)) == 2
-    leader.receive(MsgType.HEARTBEAT_RESP, 3, 1, context=beats[2].context)
-    assert [context for _, context in answers(leader)] == [b"a", b"b", b"c"]
+    heartbeats = [m for m in leader.take_sent(MsgType.HEARTBEAT) if m.to == 2]
+    leader.receive(MsgType.HEARTBEAT_RESP, 2, 1, context=heartbeats[1].context)
+    assert [context for _, context in get_read_states(leader)] == [b"a", b"b"]
+    leader.receive(MsgType.HEARTBEAT_RESP, 3, 1, context=heartbeats[0].context)
+    assert len(get_read_states(leader)) == 2
+    leader.receive(MsgType.HEARTBEAT_RESP, 3, 1, context=heartbeats[2].context)
+    assert [context for _, context in get_read_states(leader)] == [b"a", b"b", b"c"]
 
 
-def test_a_lost_round_is_made_good_by_the_next_heartbeat():
-    net = network().elect(1)
-    net.lose(MsgType.HEARTBEAT)
+def test_next_heartbeat_confirms_read_after_lost_round():
+    net = make_network().elect(1)
+    net.drop_message_types(MsgType.HEARTBEAT)
     net[1].node.read_index(b"r")
-    net.run()
-    assert answers(net[1]) == []
+    net.deliver_all()
+    assert get_read_states(net[1]) == []
     net.heal()
-    net.beat(1)
-    assert len(answers(net[1])) == 1
+    net.send_heartbeat(1)
+    assert len(get_read_states(net[1])) == 1
 
 
-def test_an_answer_without_or_with_an_unknown_number_confirms_nothing():
-    leader = lone(1, (1, 2, 3)).win().acknowledge(2, 3)
+def test_response_with_missing_or_unknown_context_confirms_no_reads():
+    leader = make_node(1, (1, 2, 3)).win_election().receive_acks(2, 3)
     leader.node.read_index(b"r")
     for context in (b"", b"short", (99).to_bytes(8, "little")):
         leader.receive(MsgType.HEARTBEAT_RESP, 2, 1, context=context)
-    assert answers(leader) == []
+    assert get_read_states(leader) == []
 
 
-def test_reads_before_the_first_commit_of_the_term_wait_for_it():
-    leader = lone(1, (1, 2, 3), 1, 1, term=1).win()
+def test_reads_wait_for_first_commit_in_term():
+    leader = make_node(1, (1, 2, 3), 1, 1, term=1).win_election()
     leader.node.read_index(b"r")
-    assert leader.take(MsgType.HEARTBEAT) == []
-    leader.acknowledge(2)
-    beats = leader.take(MsgType.HEARTBEAT)
-    leader.receive(MsgType.HEARTBEAT_RESP, 2, leader.term, context=beats[0].context)
-    assert answers(leader) == [(leader.last, b"r")]
+    assert leader.take_sent(MsgType.HEARTBEAT) == []
+    leader.receive_acks(2)
+    heartbeats = leader.take_sent(MsgType.HEARTBEAT)
+    leader.receive(MsgType.HEARTBEAT_RESP, 2, leader.term, context=heartbeats[0].context)
+    assert get_read_states(leader) == [(leader.last_index, b"r")]
 
 
-def test_a_sole_voter_waits_for_the_first_commit_of_its_term_too():
+def test_sole_voter_read_waits_for_first_commit_in_term():
     # All entries were committed and served before the crash; the commit index on disk is older.
-    member = lone(1, (1,), 1, 1, 1, term=1, commit=2)
+    member = make_node(1, (1,), 1, 1, 1, term=1, commit=2)
     member.node.campaign()
-    member.write(member.node.take_unstable())
+    member.handle_write(member.node.take_unstable())
     assert (member.state, member.committed) == (StateType.LEADER, 2)
     member.node.read_index(b"r")
     assert member.raft.read_states == []
-    assert answers(member) == [(5, b"r")]
+    assert get_read_states(member) == [(5, b"r")]
 
 
 @pytest.mark.parametrize("entries", [[], [Entry(), Entry()]])
-def test_a_question_that_is_none_is_passed_over(entries):
-    leader = lone(1, (1,)).win()
+def test_malformed_request_is_ignored(entries):
+    leader = make_node(1, (1,)).win_election()
     leader.node.step(Message(MsgType.READ_INDEX, MemberID(1), MemberID(2), entries=entries))
-    assert leader.take(MsgType.READ_INDEX_RESP) == []
+    assert leader.take_sent(MsgType.READ_INDEX_RESP) == []
 
 
-def test_a_sole_voter_answers_itself_and_learners_at_once():
-    leader = lone(1, (1,), learners=(2,)).win()
-    leader.take()
+def test_sole_voter_serves_local_and_learner_reads_immediately():
+    leader = make_node(1, (1,), learners=(2,)).win_election()
+    leader.take_sent()
     leader.node.read_index(b"own")
     request = Message(MsgType.READ_INDEX, MemberID(1), MemberID(2), entries=[Entry(data=b"2")])
     leader.node.step(request)
-    assert answers(leader) == [(leader.committed, b"own")]
-    [answer] = leader.take(MsgType.READ_INDEX_RESP)
-    assert (answer.to, answer.index, answer.entries[0].data) == (2, leader.committed, b"2")
+    assert get_read_states(leader) == [(leader.committed, b"own")]
+    [response] = leader.take_sent(MsgType.READ_INDEX_RESP)
+    assert (response.to, response.index, response.entries[0].data) == (2, leader.committed, b"2")
 
 
-def test_a_smaller_quorum_may_bring_the_first_commit_of_the_term():
-    leader = lone(1, (1, 2), 1, term=1).win()
+def test_shrinking_quorum_releases_reads_waiting_for_first_commit():
+    leader = make_node(1, (1, 2), 1, term=1).win_election()
     leader.node.read_index(b"r")
-    leader.settle()
+    leader.run_until_idle()
     leader.node.apply_conf_change(ConfChange(ConfChangeType.REMOVE_NODE, MemberID(2)))
-    assert answers(leader) == [(leader.last, b"r")]
+    assert get_read_states(leader) == [(leader.last_index, b"r")]
 
 
-def test_a_follower_without_a_leader_drops_the_request():
-    follower = lone()
+def test_follower_without_leader_drops_read_request():
+    follower = make_node()
     follower.node.read_index(b"r")
-    assert follower.take() == []
+    assert follower.take_sent() == []
 
 
-def test_a_malformed_answer_is_ignored():
-    follower = lone()
+def test_malformed_response_is_ignored():
+    follower = make_node()
     follower.receive(MsgType.HEARTBEAT, 2, 1)
     for entries in ([], [Entry(), Entry()]):
         follower.receive(MsgType.READ_INDEX_RESP, 2, 1, index=Index(3), entries=entries)
-    assert answers(follower) == []
+    assert get_read_states(follower) == []
 
 
 @pytest.mark.parametrize("committed", [True, False])
 @pytest.mark.interpreted_only
 def test_waiting_reads_are_bounded(monkeypatch, committed):
     monkeypatch.setattr(reads, "MAX_WAITING_READS", 3)
-    leader = lone(1, (1, 2, 3), 1, term=1).win()
+    leader = make_node(1, (1, 2, 3), 1, term=1).win_election()
     if committed:
-        leader.acknowledge(2, 3)
+        leader.receive_acks(2, 3)
     for number in range(9):
         leader.node.read_index(b"%d" % number)
     assert len(leader.raft.read_only) + len(leader.raft.pending_reads) == 3
 
 
-def test_reads_of_an_earlier_leadership_are_not_confirmed_by_a_later_one():
-    leader = lone(1, (1, 2, 3)).win().acknowledge(2, 3)
+def test_reads_from_earlier_term_are_not_confirmed_after_reelection():
+    leader = make_node(1, (1, 2, 3)).win_election().receive_acks(2, 3)
     leader.node.read_index(b"old")
-    context = leader.take(MsgType.HEARTBEAT)[0].context
-    leader.receive(MsgType.HEARTBEAT, 2, 5).settle()
-    leader.win().acknowledge(2, 3)
+    context = leader.take_sent(MsgType.HEARTBEAT)[0].context
+    leader.receive(MsgType.HEARTBEAT, 2, 5).run_until_idle()
+    leader.win_election().receive_acks(2, 3)
     leader.receive(MsgType.HEARTBEAT_RESP, 2, leader.term, context=context)
-    assert answers(leader) == []
+    assert get_read_states(leader) == []
 
 
-def test_acknowledgements_never_go_back():
-    only = ReadOnly()
-    config = TrackedConfig(voters=frozenset({MemberID(1)}))
+def test_stale_ack_does_not_override_newer_ack():
+    queue = ReadIndexQueue()
+    config = MembershipConfig(voters=frozenset({MemberID(1)}))
     for _ in range(2):
-        only.add(Message(MsgType.READ_INDEX), Index(1))
-    newest = only.context()
-    only.acknowledge(MemberID(1), newest)
-    only.acknowledge(MemberID(1), (1).to_bytes(8, "little"))
-    assert len(only.confirmed(config)) == 2
-    assert (only.context(), len(only)) == (b"", 0)
+        queue.add(Message(MsgType.READ_INDEX), Index(1))
+    newest = queue.heartbeat_context()
+    queue.acknowledge(MemberID(1), newest)
+    queue.acknowledge(MemberID(1), (1).to_bytes(8, "little"))
+    assert len(queue.pop_confirmed(config)) == 2
+    assert (queue.heartbeat_context(), len(queue)) == (b"", 0)

@@ -11,43 +11,43 @@ from typing import Any
 from kvorum.common import errors
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import membershippb
-from kvorum.common.pb.wire import delimited, tag, varint
-from kvorum.common.telemetry import Telemetry
+from kvorum.common.pb.wire import encode_delimited, encode_tag, encode_varint
+from kvorum.common.telemetry import MemberMetrics
 from kvorum.common.types import Index, MemberID, Revision, Term
 from kvorum.member.alarm import AlarmStore
-from kvorum.member.auth import AuthStore, SimpleTokens
-from kvorum.member.backend.bucket import INDEX_OWNER
+from kvorum.member.auth import AuthStore, SimpleTokenProvider
+from kvorum.member.backend.bucket import INDEX_OWNER_KEY
 from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.raft.codec import encode_conf_change
 from kvorum.member.raft.types import ConfChange, ConfState, Entry, EntryType
-from kvorum.member.server.apply.answers import Answers
+from kvorum.member.server.apply.answers import Responder
 from kvorum.member.server.apply.applier import Applier
 from kvorum.member.server.apply.entries import StateMachine
-from kvorum.member.server.apply.meta import read_applied, write_applied
-from kvorum.member.server.apply.users import UserEntries
-from kvorum.member.server.consensus.applied import Applied
-from kvorum.member.server.consensus.proposer import Proposer, fail
-from kvorum.member.server.consensus.request import RequestIds
-from kvorum.member.server.kv.header import HeaderWriter
-from kvorum.member.server.kv.longreads import LongReads
-from kvorum.member.server.kv.operations import take_apart
-from kvorum.member.server.kv.permissions import Permissions
-from kvorum.member.server.kv.quota import Quota
-from kvorum.member.server.kv.times import WriteTimes
-from kvorum.member.server.kv.validate import check_txn
-from tests.harness.compacting import carry_out
-from tests.harness.parts import flat
-from tests.unit.member.server.naive_kv import KEYS
-from tests.unit.member.server.server_kit import Caller, State
+from kvorum.member.server.apply.meta import read_consistent_index, write_consistent_index
+from kvorum.member.server.apply.users import AuthApplier
+from kvorum.member.server.consensus.applied import AppliedBatch
+from kvorum.member.server.consensus.proposer import Proposer, send_error
+from kvorum.member.server.consensus.request import RequestIdGenerator
+from kvorum.member.server.kv.header import ResponseHeaderEncoder
+from kvorum.member.server.kv.longreads import ChunkedReadScheduler
+from kvorum.member.server.kv.operations import flatten_txn
+from kvorum.member.server.kv.permissions import PermissionChecker
+from kvorum.member.server.kv.quota import BackendQuota
+from kvorum.member.server.kv.times import WriteLatencyRecorder
+from kvorum.member.server.kv.validate import validate_txn_request
+from tests.harness.compacting import run_compaction_sync
+from tests.harness.parts import flatten_chunks
+from tests.unit.member.server.naive_kv import SAMPLE_KEYS
+from tests.unit.member.server.server_kit import RecordingCaller, StoreFixture
 
-ME = MemberID(0xAB)
-CLUSTER = 7
-BUCKETS = (
+LOCAL_ID = MemberID(0xAB)
+CLUSTER_ID = 7
+BUCKET_NAMES = (
     *("key", "meta", "lease", "alarm", "cluster", "members", "members_removed"),
     *("auth", "authUsers", "authRoles"),
 )
 
-KINDS = {
+REQUEST_KINDS = {
     pb.PutRequest: "put",
     pb.DeleteRangeRequest: "delete_range",
     pb.TxnRequest: "txn",
@@ -62,206 +62,217 @@ KINDS = {
 }
 
 
-class Bench:
+class ApplierHarness:
     """One member's state; ``now`` is its clock, which the state must not depend on."""
 
-    def __init__(self, folder: Path, *, quota: int = -1, now: float = 0.0) -> None:
-        folder.mkdir(exist_ok=True)
-        self.folder = folder
-        self.state = State(folder)
+    def __init__(self, directory: Path, *, quota: int = -1, now: float = 0.0) -> None:
+        directory.mkdir(exist_ok=True)
+        self.directory = directory
+        self.state = StoreFixture(directory)
         self.alarms = AlarmStore(self.state.backend)
         self.alarms.restore()
-        self.cluster = RaftCluster(CLUSTER, ME, self.state.backend)
+        self.cluster = RaftCluster(CLUSTER_ID, LOCAL_ID, self.state.backend)
         self.cluster.restore()
-        self.quota = Quota(self.state.backend, quota)
-        self.header = HeaderWriter(CLUSTER, ME)
+        self.quota = BackendQuota(self.state.backend, quota)
+        self.header = ResponseHeaderEncoder(CLUSTER_ID, LOCAL_ID)
         self.header.set_term(Term(2))
-        self.proposer = Proposer(RequestIds(ME, 0), max_request_bytes=1 << 20, clock=lambda: 0.0)
-        self.batches: list[Applied] = []
-        self.no_space_raised = 0
+        self.proposer = Proposer(
+            RequestIdGenerator(LOCAL_ID, 0), max_request_bytes=1 << 20, clock=lambda: 0.0
+        )
+        self.batches: list[AppliedBatch] = []
+        self.nospace_alarm_count = 0
         self.clock = now
         self.auth = AuthStore(self.state.backend, str.encode)
         self.auth.restore()
-        self.tokens = SimpleTokens(ttl=300)
-        self.machine = StateMachine(
+        self.tokens = SimpleTokenProvider(ttl=300)
+        self.state_machine = StateMachine(
             store=self.state.store,
             lessor=self.state.lessor,
             alarms=self.alarms,
             cluster=self.cluster,
             quota=self.quota,
-            users=UserEntries(
+            users=AuthApplier(
                 self.auth,
                 self.tokens,
-                applied=lambda: self.applier.index,
+                get_applied_index=lambda: self.applier.index,
                 clock=lambda: self.clock,
-                checking_changed=lambda: self.applier.follow_users(),
+                on_auth_toggled=lambda: self.applier.refresh_auth_state(),
             ),
-            permissions=Permissions(self.auth, self.state.lessor),
+            permissions=PermissionChecker(self.auth, self.state.lessor),
         )
         self.applier = Applier(
-            self.machine, self.cluster, store=self.state.store, proposer=self.proposer
+            self.state_machine, self.cluster, store=self.state.store, proposer=self.proposer
         )
-        self.answers = Answers(
+        self.responder = Responder(
             self.proposer,
             self.header,
-            times=WriteTimes(Telemetry().server, lambda: 0.0),
-            long_reads=LongReads(self.state.store, self.header, loop=None),  # type: ignore[arg-type]
-            refuse_for_space=self._refuse_for_space,
-            report=self._report,
+            latency=WriteLatencyRecorder(MemberMetrics().server, lambda: 0.0),
+            long_reads=ChunkedReadScheduler(self.state.store, self.header, loop=None),  # type: ignore[arg-type]
+            reject_no_space=self._reject_with_nospace,
+            report_error=self._fail_test,
         )
-        self.applier.index, self.applier.term = read_applied(self.state.backend)
+        self.applier.index, self.applier.term = read_consistent_index(self.state.backend)
         self.state.backend.pre_commit = self._before_commit
 
     def _before_commit(self) -> None:
         if self.applier.index:
-            write_applied(self.state.backend, self.applier.index, self.applier.term)
+            write_consistent_index(self.state.backend, self.applier.index, self.applier.term)
 
-    def _refuse_for_space(self, caller: Any) -> None:
-        self.no_space_raised += 1
-        fail(caller, errors.NoSpace)
+    def _reject_with_nospace(self, caller: Any) -> None:
+        self.nospace_alarm_count += 1
+        send_error(caller, errors.NoSpace)
 
-    def _report(self, served: str, error: BaseException) -> None:
-        raise AssertionError(served) from error
+    def _fail_test(self, context: str, error: BaseException) -> None:
+        raise AssertionError(context) from error
 
     # What tests do
 
-    def apply(self, entries: Iterable[Entry]) -> Applied:
+    def apply(self, entries: Iterable[Entry]) -> AppliedBatch:
         """Apply a batch, and answer who waits for it."""
-        batch = self.applier.apply(list(entries), change_conf)
-        self.state.lessor.settle(self.clock)
-        self.answers.applied(batch)
+        batch = self.applier.apply(list(entries), fake_apply_conf_change)
+        self.state.lessor.on_batch_applied(self.clock)
+        self.responder.on_applied(batch)
         self.batches.append(batch)
         return batch
 
-    def entries(self) -> list[Entry]:
+    def take_entries(self) -> list[Entry]:
         """The next batch, as consensus hands it out."""
         entries = self.proposer.take_batch()
-        for place, entry in enumerate(entries, self.applier.index + 1):
-            entry.index, entry.term = Index(place), Term(2)
+        for index, entry in enumerate(entries, self.applier.index + 1):
+            entry.index, entry.term = Index(index), Term(2)
         return entries
 
-    def propose(self, request: Any) -> Caller:
-        caller = Caller()
-        kind = KINDS[type(request)]
-        carried: Any = take_apart(request) if kind == "txn" else request
-        self.proposer.propose(kind, carried, caller)
+    def propose(self, request: Any) -> RecordingCaller:
+        caller = RecordingCaller()
+        kind = REQUEST_KINDS[type(request)]
+        payload: Any = flatten_txn(request) if kind == "txn" else request
+        self.proposer.propose(kind, payload, caller)
         return caller
 
-    def carry_out(self, request: Any) -> Caller:
+    def propose_and_apply(self, request: Any) -> RecordingCaller:
         caller = self.propose(request)
-        self.apply(self.entries())
+        self.apply(self.take_entries())
         return caller
 
-    def compact_all(self) -> None:
+    def run_pending_compactions(self) -> None:
         """What the background would do sooner or later."""
         store = self.state.store
         while store.compactions:
-            carry_out(store.compactions.popleft())
+            run_compaction_sync(store.compactions.popleft())
 
-    def content(self) -> dict[str, list[tuple[bytes, bytes]]]:
+    def dump_database(self) -> dict[str, list[tuple[bytes, bytes]]]:
         """Everything the database holds, once all is in it."""
         backend = self.state.backend
         backend.commit_now()
         return {
-            bucket: [item for item in backend.range(bucket, b"", None) if item[0] != INDEX_OWNER]
-            for bucket in BUCKETS
+            bucket: [
+                item for item in backend.range(bucket, b"", None) if item[0] != INDEX_OWNER_KEY
+            ]
+            for bucket in BUCKET_NAMES
         }
 
-    def picture(self) -> tuple[object, ...]:
+    def dump_memory_state(self) -> tuple[object, ...]:
         """The state in memory."""
         state, lessor = self.state, self.state.lessor
-        leases = [(lease, flat(lessor.keys(lease, 2))) for lease in sorted(flat(lessor.leases(2)))]
+        leases = [
+            (lease, flatten_chunks(lessor.iter_key_batches(lease, 2)))
+            for lease in sorted(flatten_chunks(lessor.iter_id_batches(2)))
+        ]
         alarms = [(alarm.memberID, alarm.alarm) for alarm in self.alarms.get()]
-        members = self.cluster.sorted()
+        members = self.cluster.sorted_members()
         pairs = state.store.range_kvs(b"\0", b"\0").kvs
         return state.store.rev, state.store.compact_rev, pairs, leases, alarms, members
 
-    def crash(self, folder: Path) -> Bench:
+    def crash_and_restart(self, directory: Path) -> ApplierHarness:
         """Another start, from what was on disk."""
-        shutil.copytree(self.folder, folder)
-        return Bench(folder, now=self.clock + 1000.0)
+        shutil.copytree(self.directory, directory)
+        return ApplierHarness(directory, now=self.clock + 1000.0)
 
     def close(self) -> None:
         self.state.backend.close()
 
 
-def change_conf(change: ConfChange) -> ConfState:
+def fake_apply_conf_change(change: ConfChange) -> ConfState:
     return ConfState((change.node_id,) if change.node_id else ())
 
 
-def first_entry() -> Entry:
-    change = ConfChange(node_id=ME, context=ClusterMember(ME, ("http://p",), "me").to_json())
+def make_bootstrap_entry() -> Entry:
+    change = ConfChange(
+        node_id=LOCAL_ID, context=ClusterMember(LOCAL_ID, ("http://p",), "me").to_json()
+    )
     return Entry(Term(1), Index(1), *encode_conf_change(change))
 
 
-def as_from_the_log(entries: Iterable[Entry]) -> list[Entry]:
+def strip_local_proposals(entries: Iterable[Entry]) -> list[Entry]:
     """The same entries, without what rides along on the member that proposed them."""
     return [Entry(e.term, e.index, e.type, e.data) for e in entries]
 
 
-def story(seed: int, length: int) -> list[Entry]:
+def generate_random_log(seed: int, length: int) -> list[Entry]:
     """A log by chance, with everything in it that a log of one member has."""
-    chance = random.Random(seed)
-    maker = Bench.__new__(Bench)
-    maker.proposer = Proposer(RequestIds(ME, 0), max_request_bytes=1 << 20, clock=lambda: 0.0)
-    log = [first_entry(), Entry(Term(2), Index(2), EntryType.NORMAL, b"")]
+    rng = random.Random(seed)
+    harness = ApplierHarness.__new__(ApplierHarness)
+    harness.proposer = Proposer(
+        RequestIdGenerator(LOCAL_ID, 0), max_request_bytes=1 << 20, clock=lambda: 0.0
+    )
+    log = [make_bootstrap_entry(), Entry(Term(2), Index(2), EntryType.NORMAL, b"")]
     while len(log) < length:
-        maker.propose(any_write(chance, Revision(len(log) // 2)))
-        (entry,) = maker.proposer.take_batch()
+        harness.propose(generate_random_write(rng, Revision(len(log) // 2)))
+        (entry,) = harness.proposer.take_batch()
         log.append(Entry(Term(2), Index(len(log) + 1), EntryType.NORMAL, entry.data))
     return log
 
 
-def any_write(chance: random.Random, about: Revision) -> Any:
-    kind = chance.choice(["put"] * 8 + ["delete", "txn", "txn", "grant", "revoke", "other"])
-    key, lease = chance.choice(KEYS), chance.choice([0, 0, 0, 1, 2, 3])
+def generate_random_write(rng: random.Random, compact_revision: Revision) -> Any:
+    kind = rng.choice(["put"] * 8 + ["delete", "txn", "txn", "grant", "revoke", "other"])
+    key, lease = rng.choice(SAMPLE_KEYS), rng.choice([0, 0, 0, 1, 2, 3])
     if kind == "put":
-        value = bytes(chance.randrange(256) for _ in range(chance.randrange(20)))
-        return pb.PutRequest(key=key, value=value, lease=lease, prev_kv=chance.random() < 0.2)
+        value = bytes(rng.randrange(256) for _ in range(rng.randrange(20)))
+        return pb.PutRequest(key=key, value=value, lease=lease, prev_kv=rng.random() < 0.2)
     if kind == "delete":
-        return pb.DeleteRangeRequest(key=key, range_end=chance.choice([b"", *KEYS]))
+        return pb.DeleteRangeRequest(key=key, range_end=rng.choice([b"", *SAMPLE_KEYS]))
     if kind == "txn":
-        return any_txn(chance)
+        return generate_random_txn(rng)
     if kind == "grant":
-        return pb.LeaseGrantRequest(ID=lease or 1, TTL=chance.randrange(1, 100))
+        return pb.LeaseGrantRequest(ID=lease or 1, TTL=rng.randrange(1, 100))
     if kind == "revoke":
         return pb.LeaseRevokeRequest(ID=lease or 1)
-    return any_other(chance, about)
+    return generate_maintenance_request(rng, compact_revision)
 
 
-def any_txn(chance: random.Random) -> pb.TxnRequest:
+def generate_random_txn(rng: random.Random) -> pb.TxnRequest:
     while True:
         request = pb.TxnRequest(
-            compare=[pb.Compare(key=chance.choice(KEYS), target=pb.Compare.MOD, result=2)],
-            success=[any_op(chance) for _ in range(3)],
-            failure=[any_op(chance) for _ in range(3)],
+            compare=[pb.Compare(key=rng.choice(SAMPLE_KEYS), target=pb.Compare.MOD, result=2)],
+            success=[generate_random_op(rng) for _ in range(3)],
+            failure=[generate_random_op(rng) for _ in range(3)],
         )
-        request.compare[0].mod_revision = chance.randrange(200)
+        request.compare[0].mod_revision = rng.randrange(200)
         try:
-            check_txn(take_apart(request), 128)
+            validate_txn_request(flatten_txn(request), 128)
         except errors.EtcdError:
             continue
         return request
 
 
-def any_op(chance: random.Random) -> pb.RequestOp:
-    key = chance.choice(KEYS)
-    if chance.random() < 0.3:
+def generate_random_op(rng: random.Random) -> pb.RequestOp:
+    key = rng.choice(SAMPLE_KEYS)
+    if rng.random() < 0.3:
         return pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key))
-    return pb.RequestOp(request_put=pb.PutRequest(key=key, value=b"txn", lease=chance.randrange(3)))
+    return pb.RequestOp(request_put=pb.PutRequest(key=key, value=b"txn", lease=rng.randrange(3)))
 
 
-def any_other(chance: random.Random, about: Revision) -> Any:
-    return chance.choice(
+def generate_maintenance_request(rng: random.Random, compact_revision: Revision) -> Any:
+    return rng.choice(
         [
-            pb.CompactionRequest(revision=about),
+            pb.CompactionRequest(revision=compact_revision),
             pb.LeaseCheckpointRequest(checkpoints=[pb.LeaseCheckpoint(ID=1, remaining_TTL=5)]),
-            pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, memberID=ME, alarm=pb.NOSPACE),
-            pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE, memberID=ME, alarm=pb.NOSPACE),
-            pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE, memberID=ME, alarm=pb.NOSPACE),
+            pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, memberID=LOCAL_ID, alarm=pb.NOSPACE),
+            pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE, memberID=LOCAL_ID, alarm=pb.NOSPACE),
+            pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE, memberID=LOCAL_ID, alarm=pb.NOSPACE),
             membershippb.ClusterVersionSetRequest(ver="3.7.0"),
             membershippb.ClusterMemberAttrSetRequest(
-                member_ID=ME,
+                member_ID=LOCAL_ID,
                 member_attributes=membershippb.Attributes(name="me", client_urls=["http://c"]),
             ),
             membershippb.DowngradeInfoSetRequest(enabled=True, ver="3.6.0"),
@@ -269,10 +280,12 @@ def any_other(chance: random.Random, about: Revision) -> Any:
     )
 
 
-def v2(path: str, value: str, method: str = "PUT", request_id: int = 0x1234) -> bytes:
+def encode_v2_request(
+    path: str, value: str, method: str = "PUT", request_id: int = 0x1234
+) -> bytes:
     """Encode a v2 request as etcd does: all seventeen fields, most of them empty."""
-    out = tag(1, 0) + varint(request_id)
+    out = encode_tag(1, 0) + encode_varint(request_id)
     for number, text in ((2, method), (3, path), (4, value)):
-        out += delimited(number, text.encode())
-    out += b"\x28\x00" + delimited(6, b"") + b"\x38\x00" + b"\x48\x00\x50\x00\x58\x00"
-    return out + b"".join(tag(number, 0) + b"\0" for number in (12, 13, 14, 15, 16))
+        out += encode_delimited(number, text.encode())
+    out += b"\x28\x00" + encode_delimited(6, b"") + b"\x38\x00" + b"\x48\x00\x50\x00\x58\x00"
+    return out + b"".join(encode_tag(number, 0) + b"\0" for number in (12, 13, 14, 15, 16))

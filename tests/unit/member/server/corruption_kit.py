@@ -7,6 +7,6 @@ import json
 import pytest
 
 
-def quiet_lines(capfd: pytest.CaptureFixture[str]) -> list[str]:
+def read_log_messages(capfd: pytest.CaptureFixture[str]) -> list[str]:
     """The messages that were logged since the last call."""
     return [json.loads(line)["msg"] for line in capfd.readouterr().err.splitlines()]

@@ -14,119 +14,121 @@ import pytest
 
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.raft.types import Entry, EntryType, HardState
-from kvorum.member.server.disk.logwriter import LogWriter
+from kvorum.member.server.disk.logwriter import WALWriter
 from kvorum.member.wal.encoder import WriteBatch
 from kvorum.member.wal.log import WAL, open_log
 
 
-def make_writes_quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def fake_fast_write_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have each write take a microsecond, however busy the machine is: after one that took long,
     the next goes another way."""
     ticks = count()
     monkeypatch.setattr(time, "perf_counter", lambda: next(ticks) * 1e-6)
 
 
-class Loop:
+class FakeLoop:
     def __init__(self) -> None:
-        self.soon: deque[Callable[[], None]] = deque()
+        self.callbacks: deque[Callable[[], None]] = deque()
 
     def call_soon(self, callback: Callable[[], None]) -> None:
-        self.soon.append(callback)
+        self.callbacks.append(callback)
 
-    def turn(self) -> None:
-        for _ in range(len(self.soon)):
-            self.soon.popleft()()
+    def run_once(self) -> None:
+        for _ in range(len(self.callbacks)):
+            self.callbacks.popleft()()
 
 
-class Thread:
+class FakeDiskThread:
     """Does what it was given when it is told to, and reports at once."""
 
     def __init__(self) -> None:
-        self.waiting: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
-        self.closed = 0
+        self.pending_jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
+        self.close_count = 0
 
-    def submit(self, work: Callable[[], Any], done: Callable[[Any], None]) -> None:
-        self.waiting.append((work, done))
+    def submit(self, job: Callable[[], Any], on_done: Callable[[Any], None]) -> None:
+        self.pending_jobs.append((job, on_done))
 
-    def run(self) -> None:
-        work, done = self.waiting[0]
+    def run_next_job(self) -> None:
+        work, done = self.pending_jobs[0]
         try:
             result = work()
         except Exception as error:
             result = error
-        self.waiting.popleft()
+        self.pending_jobs.popleft()
         done(result)
 
     def close(self) -> None:
-        while self.waiting:
-            self.run()
-        self.closed += 1
+        while self.pending_jobs:
+            self.run_next_job()
+        self.close_count += 1
 
 
-class Kernel:
+class FakeAioSyncer:
     """One sync at a time, done when the test says so."""
 
     def __init__(self) -> None:
         self.fd = -1
-        self.syncs = 0
-        self.refusal: OSError | None = None
-        self.closed = 0
+        self.sync_count = 0
+        self.start_error: OSError | None = None
+        self.close_count = 0
         self._done: Callable[[OSError | None], None] | None = None
 
     @property
     def busy(self) -> bool:
         return self._done is not None
 
-    def start(self, fd: int, done: Callable[[OSError | None], None]) -> None:
+    def start_call(self, fd: int, on_done: Callable[[OSError | None], None]) -> None:
         assert self._done is None, "two at a time"
-        assert not self.closed
-        if self.refusal is not None:
-            raise self.refusal
+        assert not self.close_count
+        if self.start_error is not None:
+            raise self.start_error
         os.fstat(fd)
-        self.fd, self._done = fd, done
-        self.syncs += 1
+        self.fd, self._done = fd, on_done
+        self.sync_count += 1
 
-    def finish(self, error: OSError | None = None) -> None:
+    def complete_sync(self, error: OSError | None = None) -> None:
         done, self._done = self._done, None
         assert done is not None
         done(error)
 
-    def wait(self) -> None:
-        self.finish()
+    def wait_for_data(self) -> None:
+        self.complete_sync()
 
     def close(self) -> None:
         assert self._done is None
-        self.closed += 1
+        self.close_count += 1
 
 
-class Bench:
-    def __init__(self, folder: Path, *, kernel: bool = True, segment_size: int = 1 << 20) -> None:
-        self.folder = folder / "wal"
-        self.wal = WAL.create(self.folder, b"metadata", segment_size=segment_size)
-        self.loop, self.thread, self.kernel = Loop(), Thread(), Kernel()
-        self.writer = LogWriter(
+class WALWriterHarness:
+    def __init__(
+        self, directory: Path, *, kernel: bool = True, segment_size: int = 1 << 20
+    ) -> None:
+        self.directory = directory / "wal"
+        self.wal = WAL.create(self.directory, b"metadata", segment_size=segment_size)
+        self.loop, self.thread, self.kernel = FakeLoop(), FakeDiskThread(), FakeAioSyncer()
+        self.writer = WALWriter(
             self.wal,
             self.thread,
-            kernel=self.kernel if kernel else None,
+            aio=self.kernel if kernel else None,
             loop=self.loop,  # type: ignore[arg-type]
         )
         self.results: list[Any] = []
         self.index = 0
 
-    def batch(self, size: int = 10) -> WriteBatch:
+    def encode_batch(self, size: int = 10) -> WriteBatch:
         self.index += 1
         entry = Entry(Term(1), Index(self.index), EntryType.NORMAL, b"x" * size)
         return self.wal.encode(HardState(Term(1), MemberID(1), Index(0)), [entry])
 
-    def write(self, size: int = 10) -> None:
-        self.writer.write(self.batch(size), self.results.append)
+    def write_entry(self, size: int = 10) -> None:
+        self.writer.write(self.encode_batch(size), self.results.append)
 
-    def on_disk(self) -> bytes:
-        return b"".join(path.read_bytes() for path in sorted(self.folder.glob("*.wal")))
+    def read_segment_bytes(self) -> bytes:
+        return b"".join(path.read_bytes() for path in sorted(self.directory.glob("*.wal")))
 
-    def read_back(self) -> list[int]:
+    def close_and_read_indexes(self) -> list[int]:
         self.writer.close()
         self.wal.close()
-        log, read = open_log(self.folder)
+        log, contents = open_log(self.directory)
         log.close()
-        return [entry.index for entry in read.entries]
+        return [entry.index for entry in contents.entries]

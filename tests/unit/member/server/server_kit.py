@@ -12,57 +12,57 @@ from kvorum.member.lease.lessor import Lessor
 from kvorum.member.mvcc.store import Store
 
 
-class Asker:
+class MessageRecordingCaller:
     """Remembers replies and the texts of failures."""
 
     principal = ANONYMOUS
 
     def __init__(self) -> None:
-        self.answers: list[object] = []
+        self.responses: list[object] = []
 
     def reply(self, message: bytes) -> None:
-        self.answers.append(message)
+        self.responses.append(message)
 
     def fail(self, code: int, message: str) -> None:
-        self.answers.append(message)
+        self.responses.append(message)
 
 
-class Caller:
+class RecordingCaller:
     """Remembers what it was told: (0, bytes) for a reply, (code, text) for a failure."""
 
     principal = ANONYMOUS
 
     def __init__(self) -> None:
-        self.answers: list[tuple[int, bytes | str]] = []
+        self.responses: list[tuple[int, bytes | str]] = []
 
     def reply(self, message: bytes) -> None:
-        self.answers.append((0, message))
+        self.responses.append((0, message))
 
     def fail(self, code: int, message: str) -> None:
-        self.answers.append((int(code), message))
+        self.responses.append((int(code), message))
 
     @property
     def message(self) -> bytes:
         """The one reply."""
-        ((code, message),) = self.answers
+        ((code, message),) = self.responses
         assert code == 0, message
         assert isinstance(message, bytes)
         return message
 
     @property
-    def failure(self) -> str:
+    def error_message(self) -> str:
         """The one failure's text."""
-        ((code, message),) = self.answers
+        ((code, message),) = self.responses
         assert code != 0, message
         assert isinstance(message, str)
         return message
 
 
-class State:
+class StoreFixture:
     """A backend without a loop, with leases and a store on top."""
 
-    def __init__(self, folder: Path) -> None:
-        self.backend = Backend(folder / "kvorum.mdb")
+    def __init__(self, directory: Path) -> None:
+        self.backend = Backend(directory / "kvorum.mdb")
         self.lessor = Lessor(
             lambda key, value: self.backend.put("lease", key, value),
             lambda key: self.backend.delete("lease", key),
@@ -73,8 +73,8 @@ class State:
 
 
 @contextmanager
-def open_state(folder: Path) -> Iterator[State]:
-    state = State(folder)
+def open_store_fixture(directory: Path) -> Iterator[StoreFixture]:
+    state = StoreFixture(directory)
     try:
         yield state
     finally:

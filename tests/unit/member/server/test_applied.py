@@ -2,32 +2,32 @@
 
 from __future__ import annotations
 
-from kvorum.member.server.consensus.applied import Applied, Feed
+from kvorum.member.server.consensus.applied import AppliedBatch, AppliedBatchFeed
 
 
-class Leaving:
+class OneShotSubscriber:
     """Unsubscribes while it is served."""
 
-    def __init__(self, feed: Feed) -> None:
+    def __init__(self, feed: AppliedBatchFeed) -> None:
         self.feed = feed
-        self.served = 0
+        self.call_count = 0
 
-    def applied(self, batch: Applied) -> None:
+    def on_applied(self, batch: AppliedBatch) -> None:
         del batch
-        self.served += 1
+        self.call_count += 1
         self.feed.unsubscribe(self)
 
-    def restore(self) -> None:
+    def reload_state(self) -> None:
         raise AssertionError("nothing was passed over")
 
 
-def test_who_leaves_while_served_takes_no_batch_from_the_next() -> None:
-    told: list[str] = []
-    feed = Feed(lambda served, _: told.append(served))
-    subscribers = [Leaving(feed) for _ in range(3)]
+def test_unsubscribing_during_publish_does_not_skip_next_subscriber() -> None:
+    failures: list[str] = []
+    feed = AppliedBatchFeed(lambda context, _: failures.append(context))
+    subscribers = [OneShotSubscriber(feed) for _ in range(3)]
     feed.subscribe(*subscribers)
-    feed.publish(Applied())
-    assert [subscriber.served for subscriber in subscribers] == [1, 1, 1]
-    feed.publish(Applied())
-    assert [subscriber.served for subscriber in subscribers] == [1, 1, 1]
-    assert told == []
+    feed.publish(AppliedBatch())
+    assert [subscriber.call_count for subscriber in subscribers] == [1, 1, 1]
+    feed.publish(AppliedBatch())
+    assert [subscriber.call_count for subscriber in subscribers] == [1, 1, 1]
+    assert failures == []

@@ -13,27 +13,27 @@ from kvorum.common import errors
 from kvorum.common.types import Revision
 from kvorum.member.server.consensus.proposer import Caller
 from kvorum.member.server.upkeep.autocompact import (
-    HOUR,
-    REVISION_INTERVAL,
+    HOUR_SECONDS,
+    REVISION_INTERVAL_SECONDS,
     AutoCompactor,
-    PeriodicPolicy,
-    policy_for,
+    PeriodicCompactionPolicy,
+    make_compaction_policy,
 )
 
-MINUTE = 60.0
+MINUTE_SECONDS = 60.0
 
 
-class Server:
+class FakeServer:
     """Compacts as it is told, or fails; ``rate`` revisions come in a second."""
 
     def __init__(self, rate: float = 1.0) -> None:
         self.time = 1000.0
         self.rate = rate
         self.leader = True
-        self.failure = ""
-        self.compacted: list[tuple[float, int]] = []
+        self.error_message = ""
+        self.compactions: list[tuple[float, int]] = []
         self.waiting: list[Caller] = []
-        self.answers = True
+        self.auto_respond = True
 
     @property
     def rev(self) -> Revision:
@@ -45,29 +45,29 @@ class Server:
 
     def propose(self, kind: str, request: Any, caller: Caller) -> None:
         assert kind == "compaction"
-        self.compacted.append((self.time - 1000.0, request.revision))
-        if self.answers:
-            self.answer(caller)
+        self.compactions.append((self.time - 1000.0, request.revision))
+        if self.auto_respond:
+            self.respond(caller)
         else:
             self.waiting.append(caller)
 
-    def answer(self, caller: Caller) -> None:
-        if self.failure:
-            caller.fail(2, self.failure)
+    def respond(self, caller: Caller) -> None:
+        if self.error_message:
+            caller.fail(2, self.error_message)
         else:
             caller.reply(b"")
 
-    def run(self, compactor: AutoCompactor, seconds: float) -> list[tuple[float, int]]:
+    def advance_time(self, compactor: AutoCompactor, seconds: float) -> list[tuple[float, int]]:
         """Let time pass; the compactions of that time, as (seconds since the start, revision)."""
-        self.compacted.clear()
+        self.compactions.clear()
         for _ in range(round(seconds / compactor.interval)):
             self.time += compactor.interval
-            compactor.check()
-        return [(round(at, 6), revision) for at, revision in self.compacted]
+            compactor.compact_if_due()
+        return [(round(elapsed, 6), revision) for elapsed, revision in self.compactions]
 
 
-def make(server: Server, mode: str, retention: float) -> AutoCompactor:
-    policy = policy_for(mode, retention, server.time, server.rev)
+def make_compactor(server: FakeServer, mode: str, retention: float) -> AutoCompactor:
+    policy = make_compaction_policy(mode, retention, server.time, server.rev)
     assert policy is not None
     member: Any = server
     return AutoCompactor(
@@ -79,81 +79,87 @@ def make(server: Server, mode: str, retention: float) -> AutoCompactor:
 # what is kept is a period and one interval, from the second compaction on.
 
 
-def test_nothing_happens_in_the_first_period() -> None:
-    server = Server()
-    compactor = make(server, "periodic", 10 * MINUTE)
-    assert compactor.interval == MINUTE
-    assert server.run(compactor, 9 * MINUTE) == []
-    assert server.run(compactor, MINUTE) == [(600.0, 1)]
+def test_compaction_waits_for_first_period() -> None:
+    server = FakeServer()
+    compactor = make_compactor(server, "periodic", 10 * MINUTE_SECONDS)
+    assert compactor.interval == MINUTE_SECONDS
+    assert server.advance_time(compactor, 9 * MINUTE_SECONDS) == []
+    assert server.advance_time(compactor, MINUTE_SECONDS) == [(600.0, 1)]
 
 
-def test_a_long_period_is_compacted_once_an_hour() -> None:
+def test_long_retention_compacts_hourly() -> None:
     """A day is kept; from then on there is a compaction each hour, a day behind."""
-    server = Server(rate=1 / MINUTE)
-    compactor = make(server, "periodic", 24 * HOUR)
-    assert compactor.interval == HOUR / 10
-    assert server.run(compactor, 24 * HOUR - 6 * MINUTE) == []
-    found = server.run(compactor, 3 * HOUR)
-    day = 24 * HOUR
-    assert found[:3] == [(day, 1), (day + HOUR, 55), (day + 2 * HOUR, 115)]
+    server = FakeServer(rate=1 / MINUTE_SECONDS)
+    compactor = make_compactor(server, "periodic", 24 * HOUR_SECONDS)
+    assert compactor.interval == HOUR_SECONDS / 10
+    assert server.advance_time(compactor, 24 * HOUR_SECONDS - 6 * MINUTE_SECONDS) == []
+    compactions = server.advance_time(compactor, 3 * HOUR_SECONDS)
+    day = 24 * HOUR_SECONDS
+    assert compactions[:3] == [(day, 1), (day + HOUR_SECONDS, 55), (day + 2 * HOUR_SECONDS, 115)]
 
 
-@pytest.mark.parametrize("period", [0.5, 1.0, 7.0, 77.7, 599.0, HOUR, 5.5 * HOUR, 24 * HOUR])
-def test_what_is_kept_is_a_period(period: float) -> None:
-    server = Server(rate=1000.0 / period)
-    compactor = make(server, "periodic", period)
-    (_, first), *found = server.run(compactor, 3 * period)
+@pytest.mark.parametrize(
+    "period", [0.5, 1.0, 7.0, 77.7, 599.0, HOUR_SECONDS, 5.5 * HOUR_SECONDS, 24 * HOUR_SECONDS]
+)
+def test_retained_history_spans_one_period(period: float) -> None:
+    server = FakeServer(rate=1000.0 / period)
+    compactor = make_compactor(server, "periodic", period)
+    (_, first), *compactions = server.advance_time(compactor, 3 * period)
     assert first == 1
-    assert found
-    for at, revision in found:
-        kept = period + compactor.interval
-        assert abs(revision - 1 - (at - kept) * server.rate) < 2, (at, revision)
+    assert compactions
+    for elapsed, revision in compactions:
+        retained = period + compactor.interval
+        assert abs(revision - 1 - (elapsed - retained) * server.rate) < 2, (elapsed, revision)
 
 
-def test_a_quiet_store_is_not_compacted_again() -> None:
-    server = Server(rate=0.0)
-    compactor = make(server, "periodic", 10 * MINUTE)
-    assert server.run(compactor, HOUR) == [(600.0, 1)]
+def test_idle_store_is_compacted_only_once() -> None:
+    server = FakeServer(rate=0.0)
+    compactor = make_compactor(server, "periodic", 10 * MINUTE_SECONDS)
+    assert server.advance_time(compactor, HOUR_SECONDS) == [(600.0, 1)]
 
 
-def test_a_failure_is_tried_again_at_the_next_check() -> None:
-    server = Server()
-    compactor = make(server, "periodic", 10 * MINUTE)
-    server.failure = errors.Timeout.message
-    assert server.run(compactor, 12 * MINUTE) == [(600.0, 1), (660.0, 1), (720.0, 61)]
-    server.failure = ""
-    assert server.run(compactor, 11 * MINUTE) == [(780.0, 121), (1380.0, 721)]
+def test_failed_compaction_is_retried_at_next_check() -> None:
+    server = FakeServer()
+    compactor = make_compactor(server, "periodic", 10 * MINUTE_SECONDS)
+    server.error_message = errors.Timeout.message
+    assert server.advance_time(compactor, 12 * MINUTE_SECONDS) == [
+        (600.0, 1),
+        (660.0, 1),
+        (720.0, 61),
+    ]
+    server.error_message = ""
+    assert server.advance_time(compactor, 11 * MINUTE_SECONDS) == [(780.0, 121), (1380.0, 721)]
 
 
-def test_only_the_leader_proposes_and_a_new_one_knows_the_past() -> None:
-    server = Server()
-    compactor = make(server, "periodic", 10 * MINUTE)
+def test_follower_records_revisions_but_compacts_only_as_leader() -> None:
+    server = FakeServer()
+    compactor = make_compactor(server, "periodic", 10 * MINUTE_SECONDS)
     server.leader = False
-    assert server.run(compactor, 25 * MINUTE) == []
+    assert server.advance_time(compactor, 25 * MINUTE_SECONDS) == []
     server.leader = True
-    assert server.run(compactor, MINUTE) == [(1560.0, 901)]
+    assert server.advance_time(compactor, MINUTE_SECONDS) == [(1560.0, 901)]
 
 
-def test_a_timer_that_fires_a_little_early_costs_no_interval() -> None:
-    server = Server()
-    compactor = make(server, "periodic", 10 * MINUTE)
+def test_slightly_early_timer_does_not_delay_compaction() -> None:
+    server = FakeServer()
+    compactor = make_compactor(server, "periodic", 10 * MINUTE_SECONDS)
     compactor.interval -= 0.001
-    assert len(server.run(compactor, 10 * MINUTE)) == 1
+    assert len(server.advance_time(compactor, 10 * MINUTE_SECONDS)) == 1
 
 
-def test_revisions_are_noted_in_bounded_number() -> None:
-    policy = PeriodicPolicy(24 * HOUR, 0.0, Revision(1))
+def test_number_of_recorded_revisions_is_bounded() -> None:
+    policy = PeriodicCompactionPolicy(24 * HOUR_SECONDS, 0.0, Revision(1))
     for _ in range(1000):
-        policy.due(0.0, Revision(1))
-    assert len(policy._noted) == 241
+        policy.get_due_revision(0.0, Revision(1))
+    assert len(policy._revisions) == 241
 
 
 # By revision
 
 
-def test_a_number_of_revisions_is_kept() -> None:
-    server = Server(rate=1 / MINUTE)
-    compactor = make(server, "revision", 10)
-    assert compactor.interval == REVISION_INTERVAL
-    assert server.run(compactor, 5 * MINUTE) == []
-    assert server.run(compactor, 10 * MINUTE) == [(600.0, 1), (900.0, 6)]
+def test_revision_mode_retains_fixed_number_of_revisions() -> None:
+    server = FakeServer(rate=1 / MINUTE_SECONDS)
+    compactor = make_compactor(server, "revision", 10)
+    assert compactor.interval == REVISION_INTERVAL_SECONDS
+    assert server.advance_time(compactor, 5 * MINUTE_SECONDS) == []
+    assert server.advance_time(compactor, 10 * MINUTE_SECONDS) == [(600.0, 1), (900.0, 6)]

@@ -5,52 +5,61 @@ from types import SimpleNamespace
 from kvorum.common import errors
 from kvorum.common.types import MemberID
 from kvorum.member.membership import ClusterMember, RaftCluster
-from kvorum.member.peer.alone import Alone
-from kvorum.member.server.cluster.blame import Blame
-from tests.harness.buckets import DictBuckets
+from kvorum.member.peer.alone import NullTransport
+from kvorum.member.server.cluster.blame import TimeoutClassifier
+from tests.harness.buckets import InMemoryBackend
 
-ME, B, C = MemberID(1), MemberID(2), MemberID(3)
+LOCAL_ID, PEER_B, PEER_C = MemberID(1), MemberID(2), MemberID(3)
 
 
-class Bench(Alone):
-    """A member of three; ``since`` tells how long the others have been connected."""
+class TimeoutClassifierHarness(NullTransport):
+    """A member of three; ``connected_since`` tells how long the others have been connected."""
 
-    def __init__(self, leader: MemberID, **since: float) -> None:
-        self.since = {B: since.get("b"), C: since.get("c")}
-        cluster = RaftCluster(7, ME, DictBuckets())
-        for member in (ME, B, C):
+    def __init__(self, leader: MemberID, **connected_since: float) -> None:
+        self.connected_since = {PEER_B: connected_since.get("b"), PEER_C: connected_since.get("c")}
+        cluster = RaftCluster(7, LOCAL_ID, InMemoryBackend())
+        for member in (LOCAL_ID, PEER_B, PEER_C):
             cluster.add(ClusterMember(member, (f"http://{member}:1",)))
         raft = SimpleNamespace(leader=leader, transport=self)
-        self.blame = Blame(raft, cluster, 1.0)  # type: ignore[arg-type]
+        self.classifier = TimeoutClassifier(raft, cluster, 1.0)  # type: ignore[arg-type]
 
     def active_since(self, member: MemberID) -> float | None:
-        return self.since[member]
+        return self.connected_since[member]
 
 
-def test_requests_run_out_of_time_if_there_was_no_leader_since_they_came() -> None:
-    blame = Bench(MemberID(0)).blame
-    assert blame.late(5.0) is errors.OutOfTime
-    blame.lost(6.0)
-    assert blame.late(5.0) is errors.Timeout
-    assert blame.late(7.0) is errors.OutOfTime
+def test_deadline_error_is_returned_if_leaderless_since_request_arrived() -> None:
+    classifier = TimeoutClassifierHarness(MemberID(0)).classifier
+    assert classifier.classify(5.0) is errors.ContextDeadlineExceeded
+    classifier.on_leader_lost(6.0)
+    assert classifier.classify(5.0) is errors.Timeout
+    assert classifier.classify(7.0) is errors.ContextDeadlineExceeded
 
 
-def test_a_follower_looks_at_its_leader() -> None:
-    assert Bench(B, b=4.0).blame.late(5.0) is errors.Timeout
-    assert Bench(B, b=6.0, c=4.0).blame.late(5.0) is errors.TimeoutDueToConnectionLost
-    assert Bench(B, c=4.0).blame.late(5.0) is errors.TimeoutDueToConnectionLost
+def test_follower_blames_lost_connection_to_leader() -> None:
+    assert TimeoutClassifierHarness(PEER_B, b=4.0).classifier.classify(5.0) is errors.Timeout
+    assert (
+        TimeoutClassifierHarness(PEER_B, b=6.0, c=4.0).classifier.classify(5.0)
+        is errors.TimeoutDueToConnectionLost
+    )
+    assert (
+        TimeoutClassifierHarness(PEER_B, c=4.0).classifier.classify(5.0)
+        is errors.TimeoutDueToConnectionLost
+    )
 
 
-def test_a_leader_looks_at_its_quorum() -> None:
-    assert Bench(ME, b=4.0).blame.late(5.0) is errors.Timeout
-    assert Bench(ME, b=6.0, c=7.0).blame.late(5.0) is errors.TimeoutDueToConnectionLost
+def test_leader_blames_lost_connection_to_quorum() -> None:
+    assert TimeoutClassifierHarness(LOCAL_ID, b=4.0).classifier.classify(5.0) is errors.Timeout
+    assert (
+        TimeoutClassifierHarness(LOCAL_ID, b=6.0, c=7.0).classifier.classify(5.0)
+        is errors.TimeoutDueToConnectionLost
+    )
 
 
-def test_what_came_while_the_last_leader_was_lost() -> None:
+def test_timeout_just_before_election_is_blamed_on_leader_failure() -> None:
     """Within two election time-outs before this one was elected."""
-    blame = Bench(ME, b=1.0).blame
-    blame.elected(10.0)
-    assert blame.late(7.9) is errors.Timeout
-    assert blame.late(8.1) is errors.TimeoutDueToLeaderFail
-    assert blame.late(9.9) is errors.TimeoutDueToLeaderFail
-    assert blame.late(10.1) is errors.Timeout
+    classifier = TimeoutClassifierHarness(LOCAL_ID, b=1.0).classifier
+    classifier.on_elected(10.0)
+    assert classifier.classify(7.9) is errors.Timeout
+    assert classifier.classify(8.1) is errors.TimeoutDueToLeaderFail
+    assert classifier.classify(9.9) is errors.TimeoutDueToLeaderFail
+    assert classifier.classify(10.1) is errors.Timeout

@@ -9,153 +9,153 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.telemetry import Telemetry
+from kvorum.common.telemetry import MemberMetrics
 from kvorum.common.types import LeaseID
 from kvorum.member.backend import Backend, CommitError
 from kvorum.member.mvcc.store import Store
-from kvorum.member.server.tasks import Tasks
-from kvorum.member.server.upkeep.compaction import Compactions
+from kvorum.member.server.tasks import TaskManager
+from kvorum.member.server.upkeep.compaction import CompactionRunner
 
-FINISHED = b"finishedCompactRev"
+FINISHED_COMPACT_KEY = b"finishedCompactRev"
 
 
-class Bench:
-    def __init__(self, folder: Path) -> None:
+class CompactionHarness:
+    def __init__(self, directory: Path) -> None:
         self.loop = asyncio.get_running_loop()
-        self.backend = Backend(folder / "kvorum.mdb", loop=self.loop, batch_interval=60.0)
+        self.backend = Backend(directory / "kvorum.mdb", loop=self.loop, batch_interval=60.0)
         self.store = Store(self.backend)
         self.failures: list[BaseException] = []
         self.failed = asyncio.Event()
-        self.log: list[str] = []
-        self.metrics = Telemetry().mvcc
-        self.tasks = Tasks(self.loop)
-        self.runner = Compactions(
+        self.notified: list[str] = []
+        self.metrics = MemberMetrics().mvcc
+        self.tasks = TaskManager(self.loop)
+        self.runner = CompactionRunner(
             self.store,
             batch_limit=5,
-            pause=0.0,
+            sleep_interval=0.0,
             loop=self.loop,
             spawn=self.tasks.spawn,
-            failed=self._fail,
+            on_fatal_error=self._on_failure,
             metrics=self.metrics,
         )
 
-    def _fail(self, error: BaseException) -> None:
+    def _on_failure(self, error: BaseException) -> None:
         self.failures.append(error)
         self.failed.set()
 
-    def fill(self, count: int) -> None:
+    def write_revisions(self, count: int) -> None:
         """Revisions 2 to count + 1, all of one key."""
         for number in range(count):
             self.store.put(b"key", b"%d" % number, LeaseID(0))
 
-    def finished(self) -> int:
+    def read_finished_revision(self) -> int:
         """The last compaction that has come to an end, on disk."""
         with self.backend.read_view() as view:
-            mark = view.get("meta", FINISHED) or bytes(8)
-        return int.from_bytes(mark[:8], "big")
+            value = view.get("meta", FINISHED_COMPACT_KEY) or bytes(8)
+        return int.from_bytes(value[:8], "big")
 
-    def revisions(self) -> int:
+    def count_revisions(self) -> int:
         return len(self.backend.range("key", b"", None))
 
-    async def settled(self, name: str = "") -> None:
+    async def wait_for_compactions(self, name: str = "") -> None:
         event = asyncio.Event()
-        self.runner.when_settled(event.set)
+        self.runner.call_when_finished(event.set)
         async with asyncio.timeout(10):
             await event.wait()
-        self.log.append(name)
+        self.notified.append(name)
 
 
 @asynccontextmanager
-async def opened(folder: Path) -> AsyncIterator[Bench]:
-    bench = Bench(folder)
+async def open_harness(directory: Path) -> AsyncIterator[CompactionHarness]:
+    harness = CompactionHarness(directory)
     try:
-        yield bench
+        yield harness
     finally:
-        await bench.tasks.stop()
-        bench.backend.close()
+        await harness.tasks.stop()
+        harness.backend.close()
 
 
-Story = Callable[[Bench], Awaitable[None]]
+CompactionScenario = Callable[[CompactionHarness], Awaitable[None]]
 
 
-def run(folder: Path, story: Story) -> None:
-    async def whole() -> None:
-        async with opened(folder) as bench:
-            await story(bench)
-            assert bench.failures == []
+def run_scenario(directory: Path, scenario: CompactionScenario) -> None:
+    async def main() -> None:
+        async with open_harness(directory) as harness:
+            await scenario(harness)
+            assert harness.failures == []
 
-    asyncio.run(whole())
-
-
-def test_a_compaction_is_carried_out_and_then_reported(tmp_path: Path) -> None:
-    async def story(bench: Bench) -> None:
-        bench.fill(40)
-        bench.store.compact(31)
-        await bench.settled()
-        assert bench.finished() == 31
-        assert bench.revisions() == 11
-        assert not bench.store.compactions
-        assert not bench.runner.running
-
-    run(tmp_path, story)
+    asyncio.run(main())
 
 
-def test_several_are_carried_out_in_order_before_anybody_is_told(tmp_path: Path) -> None:
-    async def story(bench: Bench) -> None:
-        bench.fill(40)
-        bench.store.compact(11)
-        first = asyncio.ensure_future(bench.settled("first"))
+def test_waiter_is_notified_after_compaction_finishes(tmp_path: Path) -> None:
+    async def scenario(harness: CompactionHarness) -> None:
+        harness.write_revisions(40)
+        harness.store.compact(31)
+        await harness.wait_for_compactions()
+        assert harness.read_finished_revision() == 31
+        assert harness.count_revisions() == 11
+        assert not harness.store.compactions
+        assert not harness.runner.is_running
+
+    run_scenario(tmp_path, scenario)
+
+
+def test_queued_compactions_run_in_order_before_waiters_are_notified(tmp_path: Path) -> None:
+    async def scenario(harness: CompactionHarness) -> None:
+        harness.write_revisions(40)
+        harness.store.compact(11)
+        first = asyncio.ensure_future(harness.wait_for_compactions("first"))
         await asyncio.sleep(0)
-        bench.store.compact(21)
-        bench.store.compact(31)
-        second = asyncio.ensure_future(bench.settled("second"))
+        harness.store.compact(21)
+        harness.store.compact(31)
+        second = asyncio.ensure_future(harness.wait_for_compactions("second"))
         await asyncio.gather(first, second)
-        assert bench.log == ["first", "second"]
-        assert bench.finished() == 31
-        assert bench.store.hashes[0].rev == 11
+        assert harness.notified == ["first", "second"]
+        assert harness.read_finished_revision() == 31
+        assert harness.store.hashes[0].rev == 11
 
-    run(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
-def test_stopping_midway_leaves_it_to_the_next_start(tmp_path: Path) -> None:
-    async def first(bench: Bench) -> None:
-        bench.fill(40)
-        bench.store.compact(31)
-        bench.runner.start()
-        assert bench.runner.running
-        await bench.tasks.stop()
-        assert not bench.runner.running
-        await bench.backend.commit()
-        assert bench.finished() == 0
+def test_interrupted_compaction_resumes_after_restart(tmp_path: Path) -> None:
+    async def interrupt_compaction(harness: CompactionHarness) -> None:
+        harness.write_revisions(40)
+        harness.store.compact(31)
+        harness.runner.start()
+        assert harness.runner.is_running
+        await harness.tasks.stop()
+        assert not harness.runner.is_running
+        await harness.backend.commit()
+        assert harness.read_finished_revision() == 0
 
-    async def second(bench: Bench) -> None:
-        bench.store.restore()
-        assert [job.rev for job in bench.store.compactions] == [31]
-        await bench.settled()
-        assert bench.finished() == 31
-        assert bench.revisions() == 11
+    async def resume_compaction(harness: CompactionHarness) -> None:
+        harness.store.restore()
+        assert [job.rev for job in harness.store.compactions] == [31]
+        await harness.wait_for_compactions()
+        assert harness.read_finished_revision() == 31
+        assert harness.count_revisions() == 11
 
-    run(tmp_path, first)
-    run(tmp_path, second)
+    run_scenario(tmp_path, interrupt_compaction)
+    run_scenario(tmp_path, resume_compaction)
 
 
 @pytest.mark.interpreted_only
-def test_a_failure_is_reported_and_nobody_is_told_that_it_is_done(
+def test_failed_compaction_is_reported_and_waiters_are_not_notified(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def story(bench: Bench) -> None:
-        async def broken() -> None:
+    async def scenario(harness: CompactionHarness) -> None:
+        async def fail_commit() -> None:
             raise CommitError("disk")
 
-        bench.fill(40)
-        bench.store.compact(31)
-        told: list[str] = []
-        monkeypatch.setattr(bench.backend, "commit", broken)
-        bench.runner.when_settled(lambda: told.append("done"))
+        harness.write_revisions(40)
+        harness.store.compact(31)
+        notified: list[str] = []
+        monkeypatch.setattr(harness.backend, "commit", fail_commit)
+        harness.runner.call_when_finished(lambda: notified.append("done"))
         async with asyncio.timeout(10):
-            await bench.failed.wait()
-        assert [str(error) for error in bench.failures] == ["disk"]
-        assert told == []
-        bench.failures.clear()
+            await harness.failed.wait()
+        assert [str(error) for error in harness.failures] == ["disk"]
+        assert notified == []
+        harness.failures.clear()
 
-    run(tmp_path, story)
+    run_scenario(tmp_path, scenario)

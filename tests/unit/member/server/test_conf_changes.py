@@ -9,20 +9,20 @@ import pytest
 from kvorum.common import errors
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.membership import ClusterMember, RaftCluster, changes
-from kvorum.member.membership.changes import NO_CHANGE, MemberChange
+from kvorum.member.membership.changes import NO_CHANGE, MemberChangeResult
 from kvorum.member.raft.codec import encode_conf_change
 from kvorum.member.raft.types import ConfChange, ConfChangeType, ConfState, Entry
 from kvorum.member.server.apply.confchange import (
-    Configured,
+    ConfChangeResult,
     apply_conf_change,
-    repeat_conf_change,
+    replay_conf_change,
 )
 
-ONE = ClusterMember(MemberID(1), ("http://127.0.0.1:1",), "one")
-LEARNER = ClusterMember(MemberID(2), ("http://b:1",), is_learner=True)
+VOTER_MEMBER = ClusterMember(MemberID(1), ("http://127.0.0.1:1",), "one")
+LEARNER_MEMBER = ClusterMember(MemberID(2), ("http://b:1",), is_learner=True)
 
 
-class Buckets:
+class RecordingBuckets:
     def __init__(self) -> None:
         self.writes: list[tuple[str, bytes, bytes]] = []
         self.deletes: list[tuple[str, bytes]] = []
@@ -38,22 +38,22 @@ class Buckets:
         return []
 
 
-class Bench:
+class ConfChangeHarness:
     """A cluster, and raft as a list of the changes that it was given."""
 
     def __init__(self) -> None:
-        self.buckets = Buckets()
+        self.buckets = RecordingBuckets()
         self.cluster = RaftCluster(7, MemberID(1), self.buckets)
-        self.given: list[ConfChange] = []
-        self.refuses = False
+        self.raft_changes: list[ConfChange] = []
+        self.raft_rejects = False
 
     def change_conf(self, change: ConfChange) -> ConfState:
-        if self.refuses:
+        if self.raft_rejects:
             raise RuntimeError("raft refuses")
-        self.given.append(change)
-        return ConfState(tuple(change.node_id for change in self.given if change.node_id))
+        self.raft_changes.append(change)
+        return ConfState(tuple(change.node_id for change in self.raft_changes if change.node_id))
 
-    def apply_change(self, change: ConfChange) -> Configured:
+    def apply_change(self, change: ConfChange) -> ConfChangeResult:
         change = change._replace(id=77)
         entry = Entry(Term(2), Index(5), *encode_conf_change(change))
         return apply_conf_change(entry, self.cluster, self.change_conf)
@@ -65,95 +65,106 @@ class Bench:
         *,
         node: int | None = None,
         context: bytes | None = None,
-    ) -> Configured:
+    ) -> ConfChangeResult:
         node_id = member.id if node is None else MemberID(node)
         data = member.to_json() if context is None else context
         return self.apply_change(ConfChange(kind, node_id, data))
 
 
-def test_raft_comes_first() -> None:
+def test_member_list_is_unchanged_if_raft_rejects_change() -> None:
     """If it cannot take a change that was validated, the list stays as it was."""
-    bench = Bench()
-    bench.refuses = True
+    harness = ConfChangeHarness()
+    harness.raft_rejects = True
     with pytest.raises(RuntimeError, match="raft refuses"):
-        bench.apply(ONE)
-    assert bench.cluster.members == {}
+        harness.apply(VOTER_MEMBER)
+    assert harness.cluster.members == {}
 
 
-def test_a_learner_is_promoted_and_keeps_what_it_published() -> None:
-    bench = Bench()
-    bench.apply(ONE)
-    bench.apply(LEARNER, ConfChangeType.ADD_LEARNER_NODE)
-    bench.cluster.set_attributes(LEARNER.id, "two", ["http://c:1"])
-    bench.buckets.writes.clear()
-    change = changes.promoting(LEARNER.id)
+def test_promoted_learner_keeps_published_attributes() -> None:
+    harness = ConfChangeHarness()
+    harness.apply(VOTER_MEMBER)
+    harness.apply(LEARNER_MEMBER, ConfChangeType.ADD_LEARNER_NODE)
+    harness.cluster.set_attributes(LEARNER_MEMBER.id, "two", ["http://c:1"])
+    harness.buckets.writes.clear()
+    change = changes.make_promote_change(LEARNER_MEMBER.id)
     assert change.context == b'{"id":2,"peerURLs":null,"isPromote":true}'
-    applied = bench.apply_change(change)
-    assert applied.change == MemberChange("promote", LEARNER.id)
-    promoted = ClusterMember(LEARNER.id, LEARNER.peer_urls, "two", ("http://c:1",))
-    assert bench.cluster.members[LEARNER.id] == promoted
-    assert bench.buckets.writes == [("members", b"2", promoted.to_json())]
-    assert bench.given[-1].type is ConfChangeType.ADD_NODE
+    result = harness.apply_change(change)
+    assert result.change == MemberChangeResult("promote", LEARNER_MEMBER.id)
+    promoted = ClusterMember(LEARNER_MEMBER.id, LEARNER_MEMBER.peer_urls, "two", ("http://c:1",))
+    assert harness.cluster.members[LEARNER_MEMBER.id] == promoted
+    assert harness.buckets.writes == [("members", b"2", promoted.to_json())]
+    assert harness.raft_changes[-1].type is ConfChangeType.ADD_NODE
 
 
-REFUSALS = [
-    (changes.adding(ONE), errors.MemberExist),
-    (changes.adding(ClusterMember(MemberID(9), ("http://z:1",))), errors.MemberNotFound),
+REJECTED_CHANGES = [
+    (changes.make_add_change(VOTER_MEMBER), errors.MemberExist),
+    (changes.make_add_change(ClusterMember(MemberID(9), ("http://z:1",))), errors.MemberNotFound),
     (
-        changes.adding(ClusterMember(MemberID(3), ("http://z:1", *ONE.peer_urls))),
+        changes.make_add_change(
+            ClusterMember(MemberID(3), ("http://z:1", *VOTER_MEMBER.peer_urls))
+        ),
         errors.PeerURLExist,
     ),
     (
-        changes.adding(ClusterMember(MemberID(3), ("http://z:1",), is_learner=True)),
+        changes.make_add_change(ClusterMember(MemberID(3), ("http://z:1",), is_learner=True)),
         errors.TooManyLearners,
     ),
-    (changes.promoting(MemberID(3)), errors.MemberNotFound),
-    (changes.promoting(MemberID(9)), errors.MemberNotFound),
-    (changes.promoting(ONE.id), errors.MemberNotLearner),
-    (changes.removing(MemberID(3)), errors.MemberNotFound),
-    (changes.removing(MemberID(9)), errors.MemberNotFound),
-    (changes.updating(ClusterMember(MemberID(3), ("http://z:1",))), errors.MemberNotFound),
-    (changes.updating(ClusterMember(MemberID(9), ("http://z:1",))), errors.MemberNotFound),
-    (changes.updating(ClusterMember(MemberID(2), ONE.peer_urls)), errors.PeerURLExist),
+    (changes.make_promote_change(MemberID(3)), errors.MemberNotFound),
+    (changes.make_promote_change(MemberID(9)), errors.MemberNotFound),
+    (changes.make_promote_change(VOTER_MEMBER.id), errors.MemberNotLearner),
+    (changes.make_remove_change(MemberID(3)), errors.MemberNotFound),
+    (changes.make_remove_change(MemberID(9)), errors.MemberNotFound),
+    (
+        changes.make_update_change(ClusterMember(MemberID(3), ("http://z:1",))),
+        errors.MemberNotFound,
+    ),
+    (
+        changes.make_update_change(ClusterMember(MemberID(9), ("http://z:1",))),
+        errors.MemberNotFound,
+    ),
+    (
+        changes.make_update_change(ClusterMember(MemberID(2), VOTER_MEMBER.peer_urls)),
+        errors.PeerURLExist,
+    ),
 ]
 
 
-@pytest.mark.parametrize(("change", "refusal"), REFUSALS)
-def test_a_refused_change_counts_and_changes_nothing(
-    change: ConfChange, refusal: type[errors.EtcdError]
+@pytest.mark.parametrize(("change", "error"), REJECTED_CHANGES)
+def test_rejected_change_is_applied_as_noop(
+    change: ConfChange, error: type[errors.EtcdError]
 ) -> None:
     """Raft hears of it all the same, as a change of nobody, so that all members agree."""
-    bench = Bench()
-    bench.apply(ONE)
-    bench.apply(LEARNER, ConfChangeType.ADD_LEARNER_NODE)
-    bench.cluster.add(ClusterMember(MemberID(9), ("http://i:1",)))
-    bench.cluster.remove(MemberID(9))
-    before = dict(bench.cluster.members)
-    bench.buckets.writes.clear()
-    bench.buckets.deletes.clear()
-    applied = bench.apply_change(change)
-    assert isinstance(applied.refusal, refusal)
-    assert applied.change is NO_CHANGE
-    assert bench.given[-1] == ConfChange(change.type, MemberID(0), b"", 77)
-    assert bench.cluster.members == before
-    assert (bench.buckets.writes, bench.buckets.deletes) == ([], [])
+    harness = ConfChangeHarness()
+    harness.apply(VOTER_MEMBER)
+    harness.apply(LEARNER_MEMBER, ConfChangeType.ADD_LEARNER_NODE)
+    harness.cluster.add(ClusterMember(MemberID(9), ("http://i:1",)))
+    harness.cluster.remove(MemberID(9))
+    before = dict(harness.cluster.members)
+    harness.buckets.writes.clear()
+    harness.buckets.deletes.clear()
+    result = harness.apply_change(change)
+    assert isinstance(result.error, error)
+    assert result.change is NO_CHANGE
+    assert harness.raft_changes[-1] == ConfChange(change.type, MemberID(0), b"", 77)
+    assert harness.cluster.members == before
+    assert (harness.buckets.writes, harness.buckets.deletes) == ([], [])
 
 
-def test_the_context_etcd_writes_is_read() -> None:
+def test_context_written_by_etcd_is_accepted() -> None:
     """It carries ``isPromote`` with every member that is added to a running cluster."""
-    bench = Bench()
-    fields = json.loads(ONE.to_json()) | {"isPromote": False}
-    bench.apply(ONE, context=json.dumps(fields).encode())
-    assert bench.cluster.members == {1: ONE}
+    harness = ConfChangeHarness()
+    fields = json.loads(VOTER_MEMBER.to_json()) | {"isPromote": False}
+    harness.apply(VOTER_MEMBER, context=json.dumps(fields).encode())
+    assert harness.cluster.members == {1: VOTER_MEMBER}
 
 
-def test_the_ids_must_agree() -> None:
+def test_node_id_must_match_context() -> None:
     with pytest.raises(AssertionError):
-        Bench().apply(ONE, node=2)
+        ConfChangeHarness().apply(VOTER_MEMBER, node=2)
 
 
 @pytest.mark.parametrize(
-    ("context", "why"),
+    ("context", "message"),
     [
         (b"", "Expecting value"),
         (b"[]", "not a member record"),
@@ -161,22 +172,25 @@ def test_the_ids_must_agree() -> None:
         (b"\xff", "can't decode"),
     ],
 )
-def test_a_context_that_is_no_member(context: bytes, why: str) -> None:
-    with pytest.raises(ValueError, match=why):
-        Bench().apply(ONE, context=context)
+def test_invalid_member_context_is_rejected(context: bytes, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        ConfChangeHarness().apply(VOTER_MEMBER, context=context)
 
 
-def test_raft_hears_of_changes_that_the_list_has_already() -> None:
+def test_changes_already_in_member_list_are_replayed_to_raft() -> None:
     """The leader's database may come with members that its snapshot does not name yet."""
-    bench = Bench()
-    bench.cluster.add(ONE)
+    harness = ConfChangeHarness()
+    harness.cluster.add(VOTER_MEMBER)
 
-    def hear(kind: ConfChangeType, node: int) -> int:
+    def replay_change(kind: ConfChangeType, node: int) -> int:
         change = ConfChange(kind, MemberID(node), b"", 77)
         entry = Entry(Term(2), Index(5), *encode_conf_change(change))
-        repeat_conf_change(entry, bench.cluster, bench.change_conf)
-        return bench.given[-1].node_id
+        replay_conf_change(entry, harness.cluster, harness.change_conf)
+        return harness.raft_changes[-1].node_id
 
     add, remove = ConfChangeType.ADD_NODE, ConfChangeType.REMOVE_NODE
-    assert (hear(add, ONE.id), hear(remove, 9)) == (ONE.id, 9)
-    assert (hear(remove, ONE.id), hear(add, 9)) == (0, 0)  # refused, or undone later on
+    assert (replay_change(add, VOTER_MEMBER.id), replay_change(remove, 9)) == (VOTER_MEMBER.id, 9)
+    assert (replay_change(remove, VOTER_MEMBER.id), replay_change(add, 9)) == (
+        0,
+        0,
+    )  # refused, or undone later on

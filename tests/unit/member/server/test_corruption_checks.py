@@ -11,109 +11,117 @@ from kvorum.common import errors
 from kvorum.common.types import MemberID, Revision
 from kvorum.member.mvcc.hash import KeyValueHash
 from kvorum.member.server.cluster import corruption
-from kvorum.member.server.cluster.corruption import WHOLE_CLUSTER, CorruptionChecks
-from kvorum.member.server.cluster.peer_hashes import ClusterMismatch, PeerHash
-from kvorum.member.server.errors import CorruptMember
-from tests.unit.member.server.corruption_kit import quiet_lines
+from kvorum.member.server.cluster.corruption import WHOLE_CLUSTER_ID, CorruptionChecker
+from kvorum.member.server.cluster.peer_hashes import ClusterIDMismatchError, PeerHashResult
+from kvorum.member.server.errors import CorruptMemberError
+from tests.unit.member.server.corruption_kit import read_log_messages
 
-LEADER, B, C, D, E = (MemberID(number) for number in range(0xA, 0xF))
-Answer = tuple[int, int, int] | Exception | None
+LEADER_ID, B, C, D, E = (MemberID(number) for number in range(0xA, 0xF))
+HashResponse = tuple[int, int, int] | Exception | None
 """(hash, compaction revision, newest revision), or why there is no answer."""
 
 
-def kv_hash(value: int, compact_rev: int = -1, rev: int = 10) -> KeyValueHash:
+def make_kv_hash(value: int, compact_rev: int = -1, rev: int = 10) -> KeyValueHash:
     return KeyValueHash(value, compact_rev, rev)
 
 
 @dataclass
-class Members:
+class FakeCluster:
     """The leader, and what the others answer at each revision."""
 
-    own: list[tuple[KeyValueHash, int]] = field(default_factory=list)
+    local_hashes: list[tuple[KeyValueHash, int]] = field(default_factory=list)
     """Its hash and newest revision, one time after the other; the last stays."""
-    answers: dict[int, dict[MemberID, Answer]] = field(default_factory=dict)
+    responses: dict[int, dict[MemberID, HashResponse]] = field(default_factory=dict)
     hashes: list[KeyValueHash] = field(default_factory=list)
     is_leader: bool = True
-    stale: type[errors.EtcdError] | None = None
-    local: MemberID = LEADER
+    read_error: type[errors.EtcdError] | None = None
+    local: MemberID = LEADER_ID
     timeout: float = 7.0
-    asked: list[int] = field(default_factory=list)
-    accused: list[int] = field(default_factory=list)
+    requested_revisions: list[int] = field(default_factory=list)
+    alarmed: list[int] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self.cluster = self.store = self.raft = self.peers = self
 
     async def hash_kv(self, rev: int = 0) -> tuple[KeyValueHash, Revision]:
         assert rev == 0
-        found, current = self.own.pop(0) if len(self.own) > 1 else self.own[0]
-        return found, Revision(current)
+        local_hash, current = (
+            self.local_hashes.pop(0) if len(self.local_hashes) > 1 else self.local_hashes[0]
+        )
+        return local_hash, Revision(current)
 
-    async def ask(self, rev: int) -> list[PeerHash]:
-        self.asked.append(rev)
+    async def fetch_all(self, rev: int) -> list[PeerHashResult]:
+        self.requested_revisions.append(rev)
         return [
-            PeerHash(member, ("http://x",), error=answer)
-            if answer is None or isinstance(answer, Exception)
-            else PeerHash(member, ("http://x",), kv_hash(*answer[:2], rev), answer[2])
-            for member, answer in self.answers.get(rev, {}).items()
+            PeerHashResult(member, ("http://x",), error=response)
+            if response is None or isinstance(response, Exception)
+            else PeerHashResult(
+                member, ("http://x",), make_kv_hash(*response[:2], rev), response[2]
+            )
+            for member, response in self.responses.get(rev, {}).items()
         ]
 
-    async def until_fresh(self) -> None:
-        if self.stale is not None:
-            raise self.stale
+    async def wait_for_read_index(self) -> None:
+        if self.read_error is not None:
+            raise self.read_error
 
-    def raise_corrupt(self, member: MemberID) -> None:
-        self.accused.append(member)
+    def raise_corrupt_alarm(self, member: MemberID) -> None:
+        self.alarmed.append(member)
 
 
-def checks(members: Members, **intervals: float) -> CorruptionChecks:
-    return CorruptionChecks(members, **({"interval": 0.0, "compact_interval": 0.0} | intervals))
+def make_checker(cluster: FakeCluster, **intervals: float) -> CorruptionChecker:
+    return CorruptionChecker(cluster, **({"interval": 0.0, "compact_interval": 0.0} | intervals))
 
 
 # Before the start
 
 
-def initial(answers: dict[MemberID, Answer], own: KeyValueHash | None = None) -> None:
-    members = Members(own=[(own or kv_hash(1), 10)], answers={10: answers})
-    asyncio.run(checks(members).initial_check())
-    assert members.asked == [10]
-    assert members.accused == []
+def run_initial_check(
+    responses: dict[MemberID, HashResponse], local_hash: KeyValueHash | None = None
+) -> None:
+    cluster = FakeCluster(
+        local_hashes=[(local_hash or make_kv_hash(1), 10)], responses={10: responses}
+    )
+    asyncio.run(make_checker(cluster).initial_check())
+    assert cluster.requested_revisions == [10]
+    assert cluster.alarmed == []
 
 
 @pytest.mark.parametrize(
-    ("answer", "said"),
+    ("response", "log_message"),
     [
         ((1, -1, 10), ""),
         ((1, -1, 99), ""),
         ((2, 5, 10), "found different compact revision values from remote peer"),
         (errors.FutureRev(), "cannot fetch hash from slow remote peer"),
         (errors.Compacted(), "cannot fetch hash from remote peer; local member is behind"),
-        (ClusterMismatch(), "cluster ID mismatch"),
+        (ClusterIDMismatchError(), "cluster ID mismatch"),
         (OSError("refused"), ""),
         (None, ""),
     ],
 )
-def test_what_does_not_keep_a_member_from_starting(
-    answer: Answer, said: str, capfd: pytest.CaptureFixture[str]
+def test_initial_check_passes_on_matching_or_inconclusive_hash(
+    response: HashResponse, log_message: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    initial({B: answer, C: (1, -1, 10)})
-    lines = quiet_lines(capfd)
+    run_initial_check({B: response, C: (1, -1, 10)})
+    lines = read_log_messages(capfd)
     assert lines.pop(0) == "starting initial corruption check"
     assert lines.pop() == "initial corruption checking passed; no corruption"
-    assert lines == ([said] if said else [])
+    assert lines == ([log_message] if log_message else [])
 
 
-def test_another_hash_keeps_a_member_from_starting(capfd: pytest.CaptureFixture[str]) -> None:
+def test_hash_mismatch_prevents_startup(capfd: pytest.CaptureFixture[str]) -> None:
     """All that differ are logged."""
-    with pytest.raises(CorruptMember, match=r"^a found data inconsistency with peers$"):
-        initial({B: (2, -1, 10), C: (1, -1, 10), D: (3, -1, 10)})
-    assert quiet_lines(capfd)[1:] == ["found different hash values from remote peer"] * 2
+    with pytest.raises(CorruptMemberError, match=r"^a found data inconsistency with peers$"):
+        run_initial_check({B: (2, -1, 10), C: (1, -1, 10), D: (3, -1, 10)})
+    assert read_log_messages(capfd)[1:] == ["found different hash values from remote peer"] * 2
 
 
 # Now and then
 
 
 @pytest.mark.parametrize(
-    ("answers", "accused", "said"),
+    ("responses", "alarmed", "log_message"),
     [
         ({B: (1, 5, 10), C: (1, 5, 12)}, [], ""),
         ({B: (1, 5, 10), C: None}, [], ""),
@@ -135,140 +143,157 @@ def test_another_hash_keeps_a_member_from_starting(capfd: pytest.CaptureFixture[
         ({B: (7, 6, 10), C: (1, 5, 10)}, [], ""),
     ],
 )
-def test_the_periodic_check(
-    answers: dict[MemberID, Answer],
-    accused: list[MemberID],
-    said: str,
+def test_periodic_check_flags_inconsistent_follower(
+    responses: dict[MemberID, HashResponse],
+    alarmed: list[MemberID],
+    log_message: str,
     capfd: pytest.CaptureFixture[str],
 ) -> None:
     """The leader was at revision 10, compacted at 5, then at 12, compacted at 6."""
-    members = Members(own=[(kv_hash(1, 5), 10), (kv_hash(9, 6, 12), 12)], answers={10: answers})
-    asyncio.run(checks(members).periodic_check())
-    assert members.accused == accused
-    lines = quiet_lines(capfd)
-    assert lines.pop() == "finished peer corruption check"
-    assert set(lines) == ({said} if said else set())
-
-
-def test_a_leader_whose_own_hash_changes_is_wrong(capfd: pytest.CaptureFixture[str]) -> None:
-    members = Members(
-        own=[(kv_hash(1), 10), (kv_hash(2), 10)], answers={10: {B: (1, -1, 10), C: (1, -1, 10)}}
+    cluster = FakeCluster(
+        local_hashes=[(make_kv_hash(1, 5), 10), (make_kv_hash(9, 6, 12), 12)],
+        responses={10: responses},
     )
-    asyncio.run(checks(members).periodic_check())
-    assert members.accused == [LEADER]
-    assert "found hash mismatch" in quiet_lines(capfd)
+    asyncio.run(make_checker(cluster).periodic_check())
+    assert cluster.alarmed == alarmed
+    lines = read_log_messages(capfd)
+    assert lines.pop() == "finished peer corruption check"
+    assert set(lines) == ({log_message} if log_message else set())
 
 
-@pytest.mark.parametrize("second", [kv_hash(2, -1, 11), kv_hash(2, 3, 10)])
-def test_a_leader_whose_store_has_changed_is_not(second: KeyValueHash) -> None:
-    members = Members(own=[(kv_hash(1), 10), (second, 11)], answers={10: {B: (1, -1, 10)}})
-    asyncio.run(checks(members).periodic_check())
-    assert members.accused == []
+def test_leader_is_flagged_if_hash_changes_at_same_revision(
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    cluster = FakeCluster(
+        local_hashes=[(make_kv_hash(1), 10), (make_kv_hash(2), 10)],
+        responses={10: {B: (1, -1, 10), C: (1, -1, 10)}},
+    )
+    asyncio.run(make_checker(cluster).periodic_check())
+    assert cluster.alarmed == [LEADER_ID]
+    assert "found hash mismatch" in read_log_messages(capfd)
+
+
+@pytest.mark.parametrize("second", [make_kv_hash(2, -1, 11), make_kv_hash(2, 3, 10)])
+def test_leader_is_not_flagged_if_hash_changes_with_revision(second: KeyValueHash) -> None:
+    cluster = FakeCluster(
+        local_hashes=[(make_kv_hash(1), 10), (second, 11)], responses={10: {B: (1, -1, 10)}}
+    )
+    asyncio.run(make_checker(cluster).periodic_check())
+    assert cluster.alarmed == []
 
 
 # The hashes of compactions
 
 
 @pytest.mark.parametrize(
-    ("answers", "accused"),
+    ("responses", "alarmed"),
     [
         ({B: (1, 5, 99), C: (1, 5, 99)}, []),
         ({B: (2, 5, 99), C: (1, 5, 99)}, [B]),
-        ({B: (2, 5, 99), C: (2, 5, 99)}, [LEADER]),
-        ({B: (2, 5, 99), C: (3, 5, 99)}, [WHOLE_CLUSTER]),
-        ({B: (2, 5, 99), C: None}, [WHOLE_CLUSTER]),
-        ({B: (2, 5, 99)}, [WHOLE_CLUSTER]),
+        ({B: (2, 5, 99), C: (2, 5, 99)}, [LEADER_ID]),
+        ({B: (2, 5, 99), C: (3, 5, 99)}, [WHOLE_CLUSTER_ID]),
+        ({B: (2, 5, 99), C: None}, [WHOLE_CLUSTER_ID]),
+        ({B: (2, 5, 99)}, [WHOLE_CLUSTER_ID]),
         ({B: (2, 4, 99), C: (1, 5, 99)}, []),
         ({B: None, C: errors.Compacted()}, []),
         ({B: (1, 5, 99), C: (2, 5, 99), D: (3, 5, 99), E: (1, 5, 99)}, [C, D]),
-        ({B: (2, 5, 99), C: (2, 5, 99), D: (2, 5, 99), E: (3, 5, 99)}, [LEADER, E]),
-        ({B: (1, 5, 99), C: (2, 5, 99), D: (2, 5, 99), E: None}, [WHOLE_CLUSTER]),
-        ({B: (1, 5, 99), C: (2, 5, 99), D: (2, 5, 99)}, [WHOLE_CLUSTER]),
+        ({B: (2, 5, 99), C: (2, 5, 99), D: (2, 5, 99), E: (3, 5, 99)}, [LEADER_ID, E]),
+        ({B: (1, 5, 99), C: (2, 5, 99), D: (2, 5, 99), E: None}, [WHOLE_CLUSTER_ID]),
+        ({B: (1, 5, 99), C: (2, 5, 99), D: (2, 5, 99)}, [WHOLE_CLUSTER_ID]),
     ],
 )
-def test_who_differs_from_the_majority(
-    answers: dict[MemberID, Answer], accused: list[MemberID]
+def test_compact_hash_check_flags_members_outside_majority(
+    responses: dict[MemberID, HashResponse], alarmed: list[MemberID]
 ) -> None:
     """A majority of all members, not of those that answer."""
-    members = Members(answers={50: answers}, hashes=[kv_hash(1, 5, 50)])
-    checker = checks(members)
+    cluster = FakeCluster(responses={50: responses}, hashes=[make_kv_hash(1, 5, 50)])
+    checker = make_checker(cluster)
     asyncio.run(checker.compact_hash_check())
-    if None in answers.values() and accused:
-        assert members.accused == [], "the one that is silent could tell who is wrong"
+    if None in responses.values() and alarmed:
+        assert cluster.alarmed == [], "the one that is silent could tell who is wrong"
         asyncio.run(checker.compact_hash_check())
-    assert sorted(members.accused) == accused
-    assert set(members.asked) == {50}
+    assert sorted(cluster.alarmed) == alarmed
+    assert set(cluster.requested_revisions) == {50}
 
 
-def test_the_newest_that_all_know_is_compared() -> None:
+def test_newest_hash_available_on_all_members_is_compared() -> None:
     """Older ones, up to the first that settles it."""
-    fine: dict[MemberID, Answer] = {B: (1, 5, 99), C: (1, 5, 99)}
-    members = Members(
-        hashes=[kv_hash(1, 5, rev) for rev in (20, 30, 40, 50)],
-        answers={50: fine | {B: None}, 40: fine | {C: (1, 4, 99)}, 30: fine, 20: fine},
+    matching: dict[MemberID, HashResponse] = {B: (1, 5, 99), C: (1, 5, 99)}
+    cluster = FakeCluster(
+        hashes=[make_kv_hash(1, 5, rev) for rev in (20, 30, 40, 50)],
+        responses={
+            50: matching | {B: None},
+            40: matching | {C: (1, 4, 99)},
+            30: matching,
+            20: matching,
+        },
     )
-    checker = checks(members)
+    checker = make_checker(cluster)
     asyncio.run(checker.compact_hash_check())
-    assert members.asked == [50, 40, 30]
+    assert cluster.requested_revisions == [50, 40, 30]
     asyncio.run(checker.compact_hash_check())
-    assert members.asked == [50, 40, 30, 50, 40]
-    members.answers[50] = fine
+    assert cluster.requested_revisions == [50, 40, 30, 50, 40]
+    cluster.responses[50] = matching
     asyncio.run(checker.compact_hash_check())
     asyncio.run(checker.compact_hash_check())
-    assert members.asked == [50, 40, 30, 50, 40, 50]
-    assert members.accused == []
+    assert cluster.requested_revisions == [50, 40, 30, 50, 40, 50]
+    assert cluster.alarmed == []
 
 
-def test_what_a_compact_hash_check_says(capfd: pytest.CaptureFixture[str]) -> None:
-    def said(answers: dict[MemberID, Answer]) -> list[str]:
-        members = Members(answers={50: answers}, hashes=[kv_hash(1, 5, 50)])
-        asyncio.run(checks(members).compact_hash_check())
-        first, *between, last = quiet_lines(capfd)
+def test_compact_hash_check_logs_its_result(capfd: pytest.CaptureFixture[str]) -> None:
+    def collect_log_messages(responses: dict[MemberID, HashResponse]) -> list[str]:
+        cluster = FakeCluster(responses={50: responses}, hashes=[make_kv_hash(1, 5, 50)])
+        asyncio.run(make_checker(cluster).compact_hash_check())
+        first, *between, last = read_log_messages(capfd)
         assert (first, last) == (
             "starting compact hash check",
             "finished compaction hash check",
         )
         return between
 
-    assert said({B: (1, 5, 99)}) == ["successfully checked hash on whole cluster"]
-    assert said({B: None, C: (1, 4, 99)}) == [
+    assert collect_log_messages({B: (1, 5, 99)}) == ["successfully checked hash on whole cluster"]
+    assert collect_log_messages({B: None, C: (1, 4, 99)}) == [
         "Skipped peer's hash",
         "Skipped peer's hash",
         "skipped revision in compaction hash check; was not able to check all peers",
     ]
-    assert said({B: (2, 5, 99), C: (1, 5, 99)}) == ["Detected compaction hash mismatch"]
-    assert said({B: (2, 5, 99)}) == [
+    assert collect_log_messages({B: (2, 5, 99), C: (1, 5, 99)}) == [
+        "Detected compaction hash mismatch"
+    ]
+    assert collect_log_messages({B: (2, 5, 99)}) == [
         "Detected compaction hash mismatch but cannot identify the corrupted members,"
         " so intentionally set the memberID as 0",
         "Detected compaction hash mismatch",
         "Detected compaction hash mismatch",
     ]
-    assert said({}) == []
+    assert collect_log_messages({}) == []
 
 
 # When
 
 
-def ticking(members: Members, *, ticks: int, **intervals: float) -> None:
+def run_check_loops(cluster: FakeCluster, *, ticks: int, **intervals: float) -> None:
     """Run the loops for so many intervals, without waiting."""
 
     async def main() -> None:
         tasks: list[asyncio.Task[None]] = []
-        slept: list[float] = []
+        delays: list[float] = []
 
-        async def sleep(seconds: float) -> None:
-            slept.append(seconds)
-            if len(slept) > ticks:
+        async def fake_sleep(seconds: float) -> None:
+            delays.append(seconds)
+            if len(delays) > ticks:
                 raise asyncio.CancelledError
-            await real(0)
+            await real_sleep(0)
 
-        real = asyncio.sleep
+        real_sleep = asyncio.sleep
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(corruption.asyncio, "sleep", sleep)
+            patch.setattr(corruption.asyncio, "sleep", fake_sleep)
             loop = asyncio.get_running_loop()
-            checks(members, **intervals).start(lambda work: tasks.append(loop.create_task(work)))
+            make_checker(cluster, **intervals).start(
+                lambda coroutine: tasks.append(loop.create_task(coroutine))
+            )
             await asyncio.gather(*tasks, return_exceptions=True)
-        assert set(slept) <= set(intervals.values())
+        assert set(delays) <= set(intervals.values())
 
     asyncio.run(main())
 
@@ -281,9 +306,9 @@ def ticking(members: Members, *, ticks: int, **intervals: float) -> None:
         ({"compact_interval": 60.0}, 0, 3),
     ],
 )
-def test_checks_come_at_their_intervals(
+def test_checks_run_at_configured_intervals(
     intervals: dict[str, float], periodic: int, compact: int
 ) -> None:
-    members = Members(own=[(kv_hash(1), 10)], hashes=[kv_hash(1, 5, 50)])
-    ticking(members, ticks=3, **intervals)
-    assert members.asked == [10] * periodic + [50] * compact
+    cluster = FakeCluster(local_hashes=[(make_kv_hash(1), 10)], hashes=[make_kv_hash(1, 5, 50)])
+    run_check_loops(cluster, ticks=3, **intervals)
+    assert cluster.requested_revisions == [10] * periodic + [50] * compact

@@ -12,257 +12,273 @@ from pathlib import Path
 import pytest
 
 from kvorum.common.bolt.reader import BoltFile
-from kvorum.common.helpers import Helper
+from kvorum.common.helpers import WorkerProcess
 from kvorum.common.types import Index, Term
-from kvorum.member.backend import Backend, BackendError, ReadView, ViewLostError
-from kvorum.member.server.apply.meta import write_applied
+from kvorum.member.backend import Backend, BackendError, ReadView, ViewClosedError
+from kvorum.member.server.apply.meta import write_consistent_index
 from kvorum.member.server.snapshots import dbsnapshot, dbsources
-from kvorum.member.server.snapshots.dbsnapshot import OpenDatabase, open_database
-from kvorum.member.snap.bolt_export import BoltExport
-from tests.harness.loops import story, until
+from kvorum.member.server.snapshots.dbsnapshot import DatabaseStream, open_database_stream
+from kvorum.member.snap.bolt_export import BoltExporter
+from tests.harness.loops import async_test, poll_until
 
 pytestmark = pytest.mark.slow  # exports run in subprocesses
 
-RECORDS = {i.to_bytes(8, "big") + b"_" + bytes(8): b"%d" % i * 40 for i in range(20_000)}
+SAMPLE_RECORDS = {i.to_bytes(8, "big") + b"_" + bytes(8): b"%d" % i * 40 for i in range(20_000)}
 
 
 @pytest.fixture(params=["thread", "aside"])
-def engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+def export_mode(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """Who makes the file."""
     if request.param == "aside":
-        monkeypatch.setattr(dbsources, "ASIDE", 0)
+        monkeypatch.setattr(dbsources, "LARGE_DATABASE_BYTES", 0)
     return str(request.param)
 
 
 @pytest.fixture
-def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dbsnapshot, "EXPECTED_SPEED", 1 << 40)
+def short_read_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dbsnapshot, "EXPECTED_BYTES_PER_SECOND", 1 << 40)
 
 
-def readers(backend: Backend) -> int:
+def count_readers(backend: Backend) -> int:
     """Views of other processes and our own, without the backend's own."""
     lines = backend.database.env.readers().splitlines()[1:]
     return len(lines) - 1
 
 
 @asynccontextmanager
-async def filled(folder: Path) -> AsyncIterator[Backend]:
-    backend = Backend(folder / "kvorum.mdb", loop=asyncio.get_running_loop())
+async def open_populated_backend(directory: Path) -> AsyncIterator[Backend]:
+    backend = Backend(directory / "kvorum.mdb", loop=asyncio.get_running_loop())
     try:
-        for rev, record in RECORDS.items():
+        for rev, record in SAMPLE_RECORDS.items():
             backend.put_revision(rev, record)
-        write_applied(backend, Index(77), Term(5))
+        write_consistent_index(backend, Index(77), Term(5))
         yield backend
     finally:
         backend.close()
 
 
-def records_in(folder: Path, data: bytes) -> dict[bytes, bytes]:
-    path = folder / "db"
+def parse_bolt_records(directory: Path, data: bytes) -> dict[bytes, bytes]:
+    path = directory / "db"
     path.write_bytes(data)
     with BoltFile(path) as file:
         return dict(file.items(b"key"))
 
 
-async def rest_of(database: OpenDatabase) -> bytes:
-    return b"".join([piece async for piece in database.chunks])
+async def read_remaining(database: DatabaseStream) -> bytes:
+    return b"".join([chunk async for chunk in database.chunks])
 
 
-@story
-@pytest.mark.usefixtures("engine")
-async def test_all_that_was_written_before_and_nothing_after(tmp_path: Path) -> None:
+@async_test
+@pytest.mark.usefixtures("export_mode")
+async def test_stream_contains_only_writes_made_before_opening(tmp_path: Path) -> None:
     """Committed or not; index, term and what else is told are those of the file."""
-    async with filled(tmp_path) as backend:
+    async with open_populated_backend(tmp_path) as backend:
         backend.put("members", b"abc", b"{}")
-        async with open_database(backend) as database:
-            write_applied(backend, Index(78), Term(6))
-            for rev in list(RECORDS)[::2]:
+        async with open_database_stream(backend) as database:
+            write_consistent_index(backend, Index(78), Term(6))
+            for rev in list(SAMPLE_RECORDS)[::2]:
                 backend.delete("key", rev)
             await backend.commit()
             assert (database.index, database.term) == (77, 5)
-            assert database.small.get("members", b"abc") == b"{}"
-            assert list(database.small.range("members", b"", None)) == [(b"abc", b"{}")]
-            assert list(database.small.range("members", b"abd", None)) == []
-            data = await rest_of(database)
+            assert database.metadata.get("members", b"abc") == b"{}"
+            assert list(database.metadata.range("members", b"", None)) == [(b"abc", b"{}")]
+            assert list(database.metadata.range("members", b"abd", None)) == []
+            data = await read_remaining(database)
             assert len(data) == database.size
-            assert records_in(tmp_path, data) == RECORDS
+            assert parse_bolt_records(tmp_path, data) == SAMPLE_RECORDS
 
 
-@story
-@pytest.mark.usefixtures("engine")
-async def test_our_own_file_as_it_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@async_test
+@pytest.mark.usefixtures("export_mode")
+async def test_image_stream_is_valid_lmdb_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Large ones, which are those that another process would convert, in larger steps."""
-    monkeypatch.setattr(dbsources, "IMAGE_PIECE", 100_000)
-    monkeypatch.setattr(dbsources, "SPARSE", 1000)
-    async with filled(tmp_path) as backend:
-        async with open_database(backend, image=True) as database:
-            data = await rest_of(database)
+    monkeypatch.setattr(dbsources, "IMAGE_CHUNK_BYTES", 100_000)
+    monkeypatch.setattr(dbsources, "MAX_SPARSE_RATIO", 1000)
+    async with open_populated_backend(tmp_path) as backend:
+        async with open_database_stream(backend, image=True) as database:
+            data = await read_remaining(database)
         assert (database.image, database.size) == (True, len(data))
     (tmp_path / "copy.mdb").write_bytes(data)
     copy = Backend(tmp_path / "copy.mdb")
     try:
-        assert dict(copy.range("key", b"", None)) == RECORDS
+        assert dict(copy.range("key", b"", None)) == SAMPLE_RECORDS
     finally:
         copy.close()
 
 
-@story
-async def test_one_piece_is_made_ahead_and_not_on_the_loop(
+@async_test
+async def test_exporter_runs_one_chunk_ahead_off_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made: list[threading.Thread] = []
+    producer_threads: list[threading.Thread] = []
 
-    class Watched(BoltExport):
-        def pieces(self):  # type: ignore[no-untyped-def]
-            for piece in super().pieces():
-                made.append(threading.current_thread())
-                yield piece
+    class ThreadRecordingExporter(BoltExporter):
+        def iter_chunks(self):  # type: ignore[no-untyped-def]
+            for chunk in super().iter_chunks():
+                producer_threads.append(threading.current_thread())
+                yield chunk
 
-    monkeypatch.setattr(dbsources, "BoltExport", Watched)
-    async with filled(tmp_path) as backend, open_database(backend) as database:
-        taken = 0
+    monkeypatch.setattr(dbsources, "BoltExporter", ThreadRecordingExporter)
+    async with (
+        open_populated_backend(tmp_path) as backend,
+        open_database_stream(backend) as database,
+    ):
+        consumed = 0
         async for _ in database.chunks:
-            taken += 1
+            consumed += 1
             await asyncio.sleep(0.002)
-            assert len(made) <= taken + 1
-        assert len(made) == taken > 5
-    assert threading.main_thread() not in made
+            assert len(producer_threads) <= consumed + 1
+        assert len(producer_threads) == consumed > 5
+    assert threading.main_thread() not in producer_threads
 
 
-async def to_the_end(chunks: AsyncIterator[bytes]) -> None:
+async def drain_chunks(chunks: AsyncIterator[bytes]) -> None:
     async for _ in chunks:
         pass
 
 
-async def until_detached(backend: Backend) -> None:
-    await until(lambda: not readers(backend))
+async def wait_for_no_readers(backend: Backend) -> None:
+    await poll_until(lambda: not count_readers(backend))
 
 
-@story
-@pytest.mark.usefixtures("engine", "impatient")
-async def test_a_slow_reader_gets_the_rest_out_of_a_file(tmp_path: Path) -> None:
+@async_test
+@pytest.mark.usefixtures("export_mode", "short_read_deadline")
+async def test_slow_reader_is_served_from_temporary_file(tmp_path: Path) -> None:
     """The view is let go though nobody reads, and the file has no name."""
-    async with filled(tmp_path) as backend, open_database(backend, patience=0.1) as database:
+    async with (
+        open_populated_backend(tmp_path) as backend,
+        open_database_stream(backend, min_view_timeout=0.1) as database,
+    ):
         chunks = aiter(database.chunks)
         data = [await anext(chunks) for _ in range(3)]
-        await until_detached(backend)
+        await wait_for_no_readers(backend)
         assert set(os.listdir(tmp_path)) == {"kvorum.mdb", "kvorum.mdb-lock"}
-        for rev in RECORDS:
+        for rev in SAMPLE_RECORDS:
             backend.delete("key", rev)
         await backend.commit()
-        data += [piece async for piece in chunks]
-    assert records_in(tmp_path, b"".join(data)) == RECORDS
+        data += [chunk async for chunk in chunks]
+    assert parse_bolt_records(tmp_path, b"".join(data)) == SAMPLE_RECORDS
 
 
-@story
-@pytest.mark.usefixtures("impatient")
-async def test_leaving_while_the_rest_is_written(
+@async_test
+@pytest.mark.usefixtures("short_read_deadline")
+async def test_closing_while_spooling_releases_view(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    writing, go_on = threading.Event(), threading.Event()
+    writing, resume = threading.Event(), threading.Event()
 
-    class Slow(BoltExport):
-        def pieces(self):  # type: ignore[no-untyped-def]
-            for piece in super().pieces():
+    class BlockingExporter(BoltExporter):
+        def iter_chunks(self):  # type: ignore[no-untyped-def]
+            for chunk in super().iter_chunks():
                 writing.set()
-                assert go_on.wait(20)
-                yield piece
+                assert resume.wait(20)
+                yield chunk
 
-    monkeypatch.setattr(dbsources, "BoltExport", Slow)
-    async with filled(tmp_path) as backend:
-        async with open_database(backend, patience=0.0):
+    monkeypatch.setattr(dbsources, "BoltExporter", BlockingExporter)
+    async with open_populated_backend(tmp_path) as backend:
+        async with open_database_stream(backend, min_view_timeout=0.0):
             await asyncio.to_thread(writing.wait, 20)
-        assert readers(backend) == 0
-        go_on.set()
+        assert count_readers(backend) == 0
+        resume.set()
 
 
-@story
-async def test_a_view_that_is_lost_while_it_is_counted_is_replaced(
+@async_test
+async def test_view_lost_during_size_calculation_is_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lost: list[ReadView] = []
+    lost_views: list[ReadView] = []
 
-    class Unlucky(BoltExport):
+    class ViewLosingExporter(BoltExporter):
         def __init__(self, view: ReadView) -> None:
-            if not lost:
-                lost.append(view)
-                raise ViewLostError("the map has grown")
+            if not lost_views:
+                lost_views.append(view)
+                raise ViewClosedError("the map has grown")
             super().__init__(view)
 
-    monkeypatch.setattr(dbsources, "BoltExport", Unlucky)
-    async with filled(tmp_path) as backend, open_database(backend) as database:
-        assert readers(backend) == 1
-        assert records_in(tmp_path, await rest_of(database)) == RECORDS
-    assert len(lost) == 1
+    monkeypatch.setattr(dbsources, "BoltExporter", ViewLosingExporter)
+    async with (
+        open_populated_backend(tmp_path) as backend,
+        open_database_stream(backend) as database,
+    ):
+        assert count_readers(backend) == 1
+        assert parse_bolt_records(tmp_path, await read_remaining(database)) == SAMPLE_RECORDS
+    assert len(lost_views) == 1
 
 
 # Another process
 
 
-class Spawned:
+class SubprocessRecorder:
     """Remembers the processes that were started, and may start others instead."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, program: str = "") -> None:
-        self.made: list[Helper] = []
-        self._program = program
-        self._real = dbsources._start
-        monkeypatch.setattr(dbsources, "ASIDE", 0)
-        monkeypatch.setattr(dbsources, "_start", self._start)
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, script: str = "") -> None:
+        self.processes: list[WorkerProcess] = []
+        self._script = script
+        self._real_start = dbsources._spawn_export_process
+        monkeypatch.setattr(dbsources, "LARGE_DATABASE_BYTES", 0)
+        monkeypatch.setattr(dbsources, "_spawn_export_process", self._start_process)
 
-    def _start(self, backend: Backend) -> Helper:
-        if not self._program:
-            self.made.append(self._real(backend))
+    def _start_process(self, backend: Backend) -> WorkerProcess:
+        if not self._script:
+            self.processes.append(self._real_start(backend))
         else:
-            self.made.append(Helper("timeit", "-n", "1", "-r", "1", self._program))
-        return self.made[-1]
+            self.processes.append(WorkerProcess("timeit", "-n", "1", "-r", "1", self._script))
+        return self.processes[-1]
 
 
-@story
-async def test_a_process_that_is_killed_is_no_end_of_the_file(
+@async_test
+async def test_killed_subprocess_causes_error_not_eof(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """And its view is gone with it."""
-    spawned = Spawned(monkeypatch)
-    async with filled(tmp_path) as backend:
-        async with open_database(backend) as database:
+    recorder = SubprocessRecorder(monkeypatch)
+    async with open_populated_backend(tmp_path) as backend:
+        async with open_database_stream(backend) as database:
             chunks = aiter(database.chunks)
             await anext(chunks)
-            spawned.made[0].kill()
+            recorder.processes[0].kill()
             with pytest.raises(BackendError, match="has exited too early"):
-                await to_the_end(chunks)
-        assert readers(backend) == 0
+                await drain_chunks(chunks)
+        assert count_readers(backend) == 0
 
 
-@pytest.mark.parametrize("program", ["raise SystemExit(1)", "print(); print('{}')", "print('x')"])
-@story
-async def test_without_a_process_a_thread_does_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, program: str
+@pytest.mark.parametrize("script", ["raise SystemExit(1)", "print(); print('{}')", "print('x')"])
+@async_test
+async def test_export_falls_back_to_thread_if_subprocess_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str
 ) -> None:
-    spawned = Spawned(monkeypatch, program)
-    async with filled(tmp_path) as backend, open_database(backend) as database:
-        assert spawned.made[0]._process.poll() is not None
-        assert records_in(tmp_path, await rest_of(database)) == RECORDS
+    recorder = SubprocessRecorder(monkeypatch, script)
+    async with (
+        open_populated_backend(tmp_path) as backend,
+        open_database_stream(backend) as database,
+    ):
+        assert recorder.processes[0]._process.poll() is not None
+        assert parse_bolt_records(tmp_path, await read_remaining(database)) == SAMPLE_RECORDS
 
 
-@story
-async def test_who_is_cancelled_leaves_no_process(
+@async_test
+async def test_cancellation_does_not_leak_subprocess(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whether it has been started by then or not."""
 
-    async def opened(backend: Backend) -> None:
-        async with open_database(backend):
+    async def keep_stream_open(backend: Backend) -> None:
+        async with open_database_stream(backend):
             await asyncio.sleep(60)
 
-    async with filled(tmp_path) as backend:
+    async with open_populated_backend(tmp_path) as backend:
         await backend.commit()
-        spawned = Spawned(monkeypatch)
+        recorder = SubprocessRecorder(monkeypatch)
         for delay in (0.0, 0.001, 0.02, 0.05, 0.1, 0.3, 0.5):
-            task = asyncio.create_task(opened(backend))
+            task = asyncio.create_task(keep_stream_open(backend))
             await asyncio.sleep(delay)
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
-        await until(lambda: all(each._process.returncode is not None for each in spawned.made))
-        assert spawned.made
-        backend.forget_dead_readers()
-        assert readers(backend) == 0
+        await poll_until(
+            lambda: all(process._process.returncode is not None for process in recorder.processes)
+        )
+        assert recorder.processes
+        backend.clear_stale_readers()
+        assert count_readers(backend) == 0

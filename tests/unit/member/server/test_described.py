@@ -6,28 +6,28 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.failures import MAX_SHOWN, brief
+from kvorum.common.failures import MAX_LOGGED_CHARS, format_truncated_error
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.server.upkeep import described
-from kvorum.member.server.upkeep.described import MAX_TEXT, text_of
+from kvorum.member.server.upkeep.described import MAX_REQUEST_CHARS, format_request
 
-PUT = pb.RequestOp(request_put=pb.PutRequest(key=b"a\xff", value=b"secret"))
-GET = pb.RequestOp(request_range=pb.RangeRequest(key=b'"', limit=3))
-LONG = b"\1" * 1_000_000
+PUT_OP = pb.RequestOp(request_put=pb.PutRequest(key=b"a\xff", value=b"secret"))
+RANGE_OP = pb.RequestOp(request_range=pb.RangeRequest(key=b'"', limit=3))
+LONG_KEY = b"\1" * 1_000_000
 
 
-def _nested(depth: int) -> pb.TxnRequest:
+def _make_nested_txn(depth: int) -> pb.TxnRequest:
     request = pb.TxnRequest()
     for _ in range(depth):
         request = pb.TxnRequest(success=[pb.RequestOp(request_txn=request)])
     return request
 
 
-def test_a_transaction_as_etcd_writes_it() -> None:
+def test_txn_is_formatted_like_etcd() -> None:
     compare = pb.Compare(key=b"k", target=pb.Compare.MOD, result=pb.Compare.GREATER)
-    inner = pb.RequestOp(request_txn=pb.TxnRequest(failure=[GET]))
-    request = pb.TxnRequest(compare=[compare], success=[PUT, GET], failure=[inner])
-    assert text_of(request) == (
+    inner = pb.RequestOp(request_txn=pb.TxnRequest(failure=[RANGE_OP]))
+    request = pb.TxnRequest(compare=[compare], success=[PUT_OP, RANGE_OP], failure=[inner])
+    assert format_request(request) == (
         'compare:<result:GREATER target:MOD key:"k">'
         r' success:<request_put:<key:"a\377" value_size:6> request_range:{key:"\"" limit:3}>'
         r' failure:<request_txn:<compare:<> success:<> failure:<request_range:{key:"\"" limit:3}>>>'
@@ -37,29 +37,29 @@ def test_a_transaction_as_etcd_writes_it() -> None:
 @pytest.mark.parametrize(
     "request_",
     [
-        pb.PutRequest(key=LONG),
-        pb.RangeRequest(key=b"a", range_end=LONG),
-        pb.TxnRequest(success=[PUT] * 10_000),
-        pb.TxnRequest(compare=[pb.Compare(key=LONG)] * 5),
-        _nested(30),
+        pb.PutRequest(key=LONG_KEY),
+        pb.RangeRequest(key=b"a", range_end=LONG_KEY),
+        pb.TxnRequest(success=[PUT_OP] * 10_000),
+        pb.TxnRequest(compare=[pb.Compare(key=LONG_KEY)] * 5),
+        _make_nested_txn(30),
     ],
     ids=["key", "range", "operations", "compares", "nested"],
 )
-def test_no_more_is_formatted_than_is_shown(request_: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_formatting_stops_at_length_limit(request_: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     formatted = 0
-    escape = described._escaped
+    escape = described._escape_bytes
 
-    def count(data: bytes) -> str:
+    def count_and_escape(data: bytes) -> str:
         nonlocal formatted
         formatted += len(data)
         return escape(data)
 
-    monkeypatch.setattr(described, "_escaped", count)
-    assert len(text_of(request_)) <= MAX_TEXT
-    assert formatted <= 2 * MAX_TEXT
+    monkeypatch.setattr(described, "_escape_bytes", count_and_escape)
+    assert len(format_request(request_)) <= MAX_REQUEST_CHARS
+    assert formatted <= 2 * MAX_REQUEST_CHARS
 
 
-class _Counted(bytes):
+class _UnprintableBytes(bytes):
     """Notices that somebody formats all of it."""
 
     def __repr__(self) -> str:
@@ -67,12 +67,13 @@ class _Counted(bytes):
 
 
 @pytest.mark.parametrize(
-    "error", [KeyError(_Counted(LONG)), ValueError("no such key", _Counted(LONG))]
+    "error",
+    [KeyError(_UnprintableBytes(LONG_KEY)), ValueError("no such key", _UnprintableBytes(LONG_KEY))],
 )
-def test_an_error_about_a_long_key_is_cut_first(error: BaseException) -> None:
-    assert len(brief(error)) <= MAX_SHOWN
+def test_long_key_in_error_is_truncated_before_formatting(error: BaseException) -> None:
+    assert len(format_truncated_error(error)) <= MAX_LOGGED_CHARS
 
 
-def test_a_short_error_is_told_as_it_is() -> None:
+def test_short_error_is_not_truncated() -> None:
     error = FileNotFoundError(2, "No such file")
-    assert brief(error) == repr(error)
+    assert format_truncated_error(error) == repr(error)

@@ -7,66 +7,66 @@ from typing import Any
 import pytest
 
 from kvorum.member.server.disk.diskthread import DiskThread
-from tests.harness.loops import story
+from tests.harness.loops import async_test
 
 
-class Results:
+class ResultCollector:
     """What came back, in order, and an event for when enough has."""
 
-    def __init__(self, wanted: int) -> None:
-        self.seen: list[Any] = []
-        self._wanted = wanted
-        self._enough = asyncio.Event()
+    def __init__(self, expected_count: int) -> None:
+        self.results: list[Any] = []
+        self._expected_count = expected_count
+        self._complete = asyncio.Event()
         self._thread = threading.get_ident()
 
     def __call__(self, result: Any) -> None:
         assert threading.get_ident() == self._thread, "a result was told off the loop"
-        self.seen.append(result)
-        if len(self.seen) == self._wanted:
-            self._enough.set()
+        self.results.append(result)
+        if len(self.results) == self._expected_count:
+            self._complete.set()
 
     async def wait(self) -> list[Any]:
         async with asyncio.timeout(10):
-            await self._enough.wait()
-        return self.seen
+            await self._complete.wait()
+        return self.results
 
 
-@story
-async def test_work_runs_in_order_in_one_thread_and_results_come_to_the_loop() -> None:
+@async_test
+async def test_jobs_run_in_order_on_one_thread_with_callbacks_on_loop() -> None:
     disk = DiskThread("test-disk", asyncio.get_running_loop())
-    results = Results(50)
+    results = ResultCollector(50)
     threads = set()
 
-    def work(number: int) -> int:
+    def record_thread(number: int) -> int:
         threads.add(threading.current_thread().name)
         return number
 
     for number in range(50):
-        disk.submit(lambda number=number: work(number), results)  # type: ignore[misc]
+        disk.submit(lambda number=number: record_thread(number), results)  # type: ignore[misc]
     assert await results.wait() == list(range(50))
     assert threads == {"test-disk"}
     disk.close()
 
 
 @pytest.mark.parametrize("error", [OSError("disk"), SystemExit(3), KeyboardInterrupt()])
-@story
-async def test_whatever_work_raises_is_its_result_and_the_next_still_runs(
+@async_test
+async def test_job_exception_becomes_result_and_next_job_runs(
     error: BaseException,
 ) -> None:
     disk = DiskThread("test-disk", asyncio.get_running_loop())
-    results = Results(2)
+    results = ResultCollector(2)
 
-    def fail() -> None:
+    def raise_error() -> None:
         raise error
 
-    disk.submit(fail, results)
+    disk.submit(raise_error, results)
     disk.submit(lambda: "after", results)
     assert await results.wait() == [error, "after"]
     disk.close()
 
 
-@story
-async def test_closing_finishes_what_was_submitted() -> None:
+@async_test
+async def test_close_finishes_submitted_jobs() -> None:
     disk = DiskThread("test-disk", asyncio.get_running_loop())
     done: list[int] = []
     gate = threading.Event()

@@ -11,57 +11,59 @@ import pytest
 from google.protobuf import message_factory
 
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb.wire import delimited, tag, varint
+from kvorum.common.pb.wire import encode_delimited, encode_tag, encode_varint
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.membership import ClusterMember
 from kvorum.member.raft.codec import encode_conf_change
 from kvorum.member.raft.types import ConfChange, ConfChangeType, Entry, EntryType
-from kvorum.member.server.consensus.request import TAGS, encode_request
-from kvorum.member.server.errors import CannotApply
-from tests.unit.member.server.applier_kit import Bench, first_entry
+from kvorum.member.server.consensus.request import REQUEST_TAGS, encode_request
+from kvorum.member.server.errors import ApplyError
+from tests.unit.member.server.applier_kit import ApplierHarness, make_bootstrap_entry
 
-REQUESTS = 3000
-THEM = MemberID(77)
+REQUEST_COUNT = 3000
+PEER_ID = MemberID(77)
 
 
 @pytest.fixture
-def bench(tmp_path: Path) -> Iterator[Bench]:
-    bench = Bench(tmp_path / "m")
-    bench.apply([first_entry()])
-    yield bench
-    bench.close()
+def harness(tmp_path: Path) -> Iterator[ApplierHarness]:
+    harness = ApplierHarness(tmp_path / "m")
+    harness.apply([make_bootstrap_entry()])
+    yield harness
+    harness.close()
 
 
-def normal(data: bytes) -> Entry:
+def make_normal_entry(data: bytes) -> Entry:
     return Entry(data=data)
 
 
-def change(kind: ConfChangeType, member: int, context: bytes = b"") -> Entry:
-    what = ConfChange(kind, MemberID(member), context)
-    return Entry(Term(0), Index(0), *encode_conf_change(what))
+def make_conf_change_entry(kind: ConfChangeType, member: int, context: bytes = b"") -> Entry:
+    change = ConfChange(kind, MemberID(member), context)
+    return Entry(Term(0), Index(0), *encode_conf_change(change))
 
 
-def message_of(chance: random.Random, kind: Any, depth: int = 0) -> Any:
+def generate_random_message(rng: random.Random, message_type: Any, depth: int = 0) -> Any:
     """Any fields, with values that clients are refused as well as with others."""
-    message = kind()
-    for field in kind.DESCRIPTOR.fields:
-        if chance.random() < 0.4 or depth > 4:
+    message = message_type()
+    for field in message_type.DESCRIPTOR.fields:
+        if rng.random() < 0.4 or depth > 4:
             continue
         if field.message_type is not None:
             inner = message_factory.GetMessageClass(field.message_type)
-            many = [message_of(chance, inner, depth + 1) for _ in range(chance.randrange(3))]
+            children = [
+                generate_random_message(rng, inner, depth + 1) for _ in range(rng.randrange(3))
+            ]
             if field.is_repeated:
-                getattr(message, field.name).extend(many)
-            elif many:
-                getattr(message, field.name).CopyFrom(many[0])
+                getattr(message, field.name).extend(children)
+            elif children:
+                getattr(message, field.name).CopyFrom(children[0])
             continue
-        value: Any = chance.choice([0, 1, 1, 2, 3, 9, 100])
+        value: Any = rng.choice([0, 1, 1, 2, 3, 9, 100])
         if field.type == field.TYPE_BOOL:
             value = value == 1
         elif field.type == field.TYPE_BYTES:
-            value = chance.choice([b"", b"a", b"b", b"\0"])
+            value = rng.choice([b"", b"a", b"b", b"\0"])
         elif field.type == field.TYPE_STRING:
-            value = chance.choice(["", "3.6.0", "9.0.0", "x"])
+            value = rng.choice(["", "3.6.0", "9.0.0", "x"])
         if field.is_repeated:
             value = [value]
             getattr(message, field.name).extend(value)
@@ -71,61 +73,79 @@ def message_of(chance: random.Random, kind: Any, depth: int = 0) -> Any:
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_what_is_admitted_can_be_applied(bench: Bench, seed: int) -> None:
+def test_validated_entries_can_be_applied(harness: ApplierHarness, seed: int) -> None:
     """Of all kinds, those that are never asked by clients too, and damaged ones."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     fields = pb.InternalRaftRequest.DESCRIPTOR.fields_by_name
-    refused = 0
-    for number in range(REQUESTS):
-        kind = chance.choice(sorted(TAGS))
-        request = message_of(chance, message_factory.GetMessageClass(fields[kind].message_type))
-        data = bytearray(encode_request(kind, request.SerializeToString(), varint(number + 1)))
-        if chance.random() < 0.2:
-            data[chance.randrange(len(data))] = chance.randrange(256)
-        entry = Entry(Term(2), Index(bench.applier.index + 1), data=bytes(data))
+    rejected = 0
+    for number in range(REQUEST_COUNT):
+        kind = rng.choice(sorted(REQUEST_TAGS))
+        request = generate_random_message(
+            rng, message_factory.GetMessageClass(fields[kind].message_type)
+        )
+        data = bytearray(
+            encode_request(kind, request.SerializeToString(), encode_varint(number + 1))
+        )
+        if rng.random() < 0.2:
+            data[rng.randrange(len(data))] = rng.randrange(256)
+        entry = Entry(Term(2), Index(harness.applier.index + 1), data=bytes(data))
         try:
-            entry.local = bench.applier.examine(entry)
-        except CannotApply:
-            refused += 1
+            entry.local = harness.applier.validate_entry(entry)
+        except ApplyError:
+            rejected += 1
         else:
-            bench.apply([entry])
-            bench.compact_all()
-    assert REQUESTS / 10 < refused < REQUESTS * 2 / 3
+            harness.apply([entry])
+            harness.run_pending_compactions()
+    assert REQUEST_COUNT / 10 < rejected < REQUEST_COUNT * 2 / 3
 
 
-PEER = ClusterMember(THEM, ("http://x:1",))
-V2 = delimited(2, b"PUT") + delimited(3, b"/0/members/4d/attributes")
+PEER_MEMBER = ClusterMember(PEER_ID, ("http://x:1",))
+V2_ATTRIBUTES_PUT = encode_delimited(2, b"PUT") + encode_delimited(3, b"/0/members/4d/attributes")
 
 
 @pytest.mark.parametrize(
     "entry",
     [
-        normal(b"\xff\xffgarbage"),
-        normal(b"\x22\x03\x0a\x09k"),
-        normal(delimited(4, b"") + delimited(5, b"")),
-        normal(delimited(100, b"")),
-        normal(tag(1, 0) + varint(5) + delimited(2, b"PUT") + delimited(3, b"/1/mine")),
-        normal(tag(1, 0) + varint(5) + V2 + delimited(4, b"[]")),
-        normal(tag(1, 0) + varint(5) + V2 + delimited(4, b'{"clientURLs":7}')),
-        normal(encode_request("cluster_version_set", delimited(1, b"99.0.0"), varint(1))),
+        make_normal_entry(b"\xff\xffgarbage"),
+        make_normal_entry(b"\x22\x03\x0a\x09k"),
+        make_normal_entry(encode_delimited(4, b"") + encode_delimited(5, b"")),
+        make_normal_entry(encode_delimited(100, b"")),
+        make_normal_entry(
+            encode_tag(1, 0)
+            + encode_varint(5)
+            + encode_delimited(2, b"PUT")
+            + encode_delimited(3, b"/1/mine")
+        ),
+        make_normal_entry(
+            encode_tag(1, 0) + encode_varint(5) + V2_ATTRIBUTES_PUT + encode_delimited(4, b"[]")
+        ),
+        make_normal_entry(
+            encode_tag(1, 0)
+            + encode_varint(5)
+            + V2_ATTRIBUTES_PUT
+            + encode_delimited(4, b'{"clientURLs":7}')
+        ),
+        make_normal_entry(
+            encode_request("cluster_version_set", encode_delimited(1, b"99.0.0"), encode_varint(1))
+        ),
         Entry(type=EntryType.CONF_CHANGE, data=b"\xff"),
         Entry(type=EntryType.CONF_CHANGE_V2),
-        change(ConfChangeType.ADD_NODE, 5),
-        change(ConfChangeType.ADD_NODE, 5, b'{"id":5,"peerURLs":7}'),
-        change(ConfChangeType.ADD_NODE, 5, PEER.to_json()),
-        change(ConfChangeType.ADD_NODE, 0, b'{"id":0,"peerURLs":["http://x:1"]}'),
-        change(ConfChangeType.UPDATE_NODE, 5, b"[" * 100_000),
+        make_conf_change_entry(ConfChangeType.ADD_NODE, 5),
+        make_conf_change_entry(ConfChangeType.ADD_NODE, 5, b'{"id":5,"peerURLs":7}'),
+        make_conf_change_entry(ConfChangeType.ADD_NODE, 5, PEER_MEMBER.to_json()),
+        make_conf_change_entry(ConfChangeType.ADD_NODE, 0, b'{"id":0,"peerURLs":["http://x:1"]}'),
+        make_conf_change_entry(ConfChangeType.UPDATE_NODE, 5, b"[" * 100_000),
     ],
 )
-def test_what_nobody_could_apply(bench: Bench, entry: Entry) -> None:
-    with pytest.raises(CannotApply):
-        bench.applier.examine(entry)
+def test_unappliable_entry_is_rejected(harness: ApplierHarness, entry: Entry) -> None:
+    with pytest.raises(ApplyError):
+        harness.applier.validate_entry(entry)
 
 
-def test_an_entry_is_decoded_once(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_entry_is_decoded_once(harness: ApplierHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     put = pb.PutRequest(key=b"k").SerializeToString()
-    entry = Entry(Term(2), Index(2), data=encode_request("put", put, varint(1)))
-    entry.local = bench.applier.examine(entry)
-    monkeypatch.setattr(type(bench.proposer), "recognise", None)
-    assert bench.apply([entry]).counts == {"put": 1}
+    entry = Entry(Term(2), Index(2), data=encode_request("put", put, encode_varint(1)))
+    entry.local = harness.applier.validate_entry(entry)
+    monkeypatch.setattr(type(harness.proposer), "decode_and_match_entry", None)
+    assert harness.apply([entry]).counts == {"put": 1}
     assert entry.local is None

@@ -8,12 +8,12 @@ from kvorum.common import errors
 from kvorum.common.types import ANONYMOUS, LeaseID, MemberID
 from kvorum.member.lease.lessor import Lessor, LessorLimits
 from kvorum.member.server.consensus.proposer import Proposer
-from kvorum.member.server.consensus.request import RequestIds
-from kvorum.member.server.upkeep.expiry import MAX_IN_FLIGHT, LeaseExpiry
-from tests.harness.leases import grant
+from kvorum.member.server.consensus.request import RequestIdGenerator
+from kvorum.member.server.upkeep.expiry import MAX_IN_FLIGHT, ExpiredLeaseRevoker
+from tests.harness.leases import apply_lease_grant
 
 
-class Bench:
+class LeaseExpiryHarness:
     """A primary lessor, a real proposer, and the log in the test's hands."""
 
     def __init__(self, *, checkpoints: bool = False) -> None:
@@ -25,26 +25,26 @@ class Bench:
         )
         self.lessor.promote(0.0, 0.0)
         self.proposer = Proposer(
-            RequestIds(MemberID(5), 0),
+            RequestIdGenerator(MemberID(5), 0),
             max_request_bytes=1 << 20,
             clock=lambda: 0.0,
         )
-        self.expiry = LeaseExpiry(
+        self.expiry = ExpiredLeaseRevoker(
             self.lessor,
             self.proposer,
-            checkpoints=checkpoints,
-            own_principal=lambda: ANONYMOUS,
+            checkpoints_enabled=checkpoints,
+            get_principal=lambda: ANONYMOUS,
         )
 
-    def grant(self, count: int, ttl: int = 1) -> None:
+    def grant_leases(self, count: int, ttl: int = 1) -> None:
         for number in range(1, count + 1):
-            grant(self.lessor, LeaseID(number), ttl, 0.0)
+            apply_lease_grant(self.lessor, LeaseID(number), ttl, 0.0)
 
-    def apply(self) -> list[int]:
+    def apply_revocations(self) -> list[int]:
         """Carry out the batch that was proposed; the leases that it revoked."""
         revoked = []
         for entry in self.proposer.take_batch():
-            proposal = self.proposer.done(entry.local.id)  # type: ignore[attr-defined]
+            proposal = self.proposer.pop_pending(entry.local.id)  # type: ignore[attr-defined]
             assert proposal is not None
             assert proposal.kind == "lease_revoke"
             self.lessor.revoke(LeaseID(proposal.request.ID))
@@ -53,55 +53,55 @@ class Bench:
         return revoked
 
 
-def test_what_expired_is_revoked_once() -> None:
-    bench = Bench()
-    bench.grant(3)
-    bench.expiry.check(1.0)
-    bench.expiry.check(1.5)
-    assert sorted(bench.apply()) == [1, 2, 3]
-    bench.expiry.check(100.0)
-    assert bench.apply() == []
-    assert bench.expiry.expired == 3
+def test_expired_lease_is_revoked_once() -> None:
+    harness = LeaseExpiryHarness()
+    harness.grant_leases(3)
+    harness.expiry.revoke_expired(1.0)
+    harness.expiry.revoke_expired(1.5)
+    assert sorted(harness.apply_revocations()) == [1, 2, 3]
+    harness.expiry.revoke_expired(100.0)
+    assert harness.apply_revocations() == []
+    assert harness.expiry.expired_count == 3
 
 
-def test_only_so_many_are_under_way_and_answers_make_room() -> None:
-    bench = Bench()
+def test_in_flight_revocations_are_limited() -> None:
+    harness = LeaseExpiryHarness()
     count = 3 * MAX_IN_FLIGHT + 1
-    bench.grant(count)
-    bench.expiry.check(1.0)
-    assert len(bench.proposer.waiting) == MAX_IN_FLIGHT
-    done = []
-    while revoked := bench.apply():
+    harness.grant_leases(count)
+    harness.expiry.revoke_expired(1.0)
+    assert len(harness.proposer.pending) == MAX_IN_FLIGHT
+    all_revoked = []
+    while revoked := harness.apply_revocations():
         assert len(revoked) <= MAX_IN_FLIGHT
-        done += revoked
-    assert sorted(done) == list(range(1, count + 1))
-    assert bench.expiry.expired == count
+        all_revoked += revoked
+    assert sorted(all_revoked) == list(range(1, count + 1))
+    assert harness.expiry.expired_count == count
 
 
-def test_a_failed_revocation_is_tried_again_and_not_counted() -> None:
-    bench = Bench()
-    bench.grant(1)
-    bench.expiry.check(1.0)
-    bench.proposer.take_batch()
-    bench.proposer.expire(inf, lambda started: errors.Timeout)
-    assert bench.expiry.expired == 0
-    bench.expiry.check(2.0)
-    assert bench.apply() == []  # not at once
-    bench.expiry.check(1.0 + bench.lessor.limits.retry_interval)
-    assert bench.apply() == [1]
-    assert bench.expiry.expired == 1
+def test_failed_revocation_is_retried_and_not_counted() -> None:
+    harness = LeaseExpiryHarness()
+    harness.grant_leases(1)
+    harness.expiry.revoke_expired(1.0)
+    harness.proposer.take_batch()
+    harness.proposer.expire(inf, lambda started: errors.Timeout)
+    assert harness.expiry.expired_count == 0
+    harness.expiry.revoke_expired(2.0)
+    assert harness.apply_revocations() == []  # not at once
+    harness.expiry.revoke_expired(1.0 + harness.lessor.limits.retry_interval)
+    assert harness.apply_revocations() == [1]
+    assert harness.expiry.expired_count == 1
 
 
-def test_checkpoints_say_how_much_is_left() -> None:
-    bench = Bench(checkpoints=True)
-    bench.grant(2, ttl=1000)
-    bench.expiry.check(299.0)
-    assert bench.proposer.take_batch() == []
-    bench.expiry.check(300.0)
-    (entry,) = bench.proposer.take_batch()
-    proposal = bench.proposer.done(entry.local.id)  # type: ignore[attr-defined]
+def test_checkpoints_record_remaining_ttl() -> None:
+    harness = LeaseExpiryHarness(checkpoints=True)
+    harness.grant_leases(2, ttl=1000)
+    harness.expiry.revoke_expired(299.0)
+    assert harness.proposer.take_batch() == []
+    harness.expiry.revoke_expired(300.0)
+    (entry,) = harness.proposer.take_batch()
+    proposal = harness.proposer.pop_pending(entry.local.id)  # type: ignore[attr-defined]
     assert proposal is not None
     assert proposal.kind == "lease_checkpoint"
-    left = [(c.ID, c.remaining_TTL) for c in proposal.request.checkpoints]
-    assert sorted(left) == [(1, 700), (2, 700)]
+    remaining = [(c.ID, c.remaining_TTL) for c in proposal.request.checkpoints]
+    assert sorted(remaining) == [(1, 700), (2, 700)]
     proposal.caller.reply(b"")

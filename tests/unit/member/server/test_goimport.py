@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from kvorum.member.backend import Backend, bulk
-from kvorum.member.server.errors import BadDataDirectory
+from kvorum.member.server.errors import BadDataDirectoryError
 from kvorum.member.server.snapshots import goimport
-from kvorum.member.server.snapshots.goimport import import_go_database
+from kvorum.member.server.snapshots.goimport import import_bolt_database
 from kvorum.member.snap import convert
-from kvorum.member.snap.bolt_writer import write_buckets
+from kvorum.member.snap.bolt_writer import write_bolt_file
 
-CONTENT = {
+BUCKET_CONTENTS = {
     b"alarm": [(b"\x08\x01\x10\x01", b"")],
     b"cluster": [(b"clusterVersion", b"3.5.0")],
     b"key": [(bytes([0, 0, 0, 0, 0, 0, 0, i]) + b"_" + bytes(8), b"kv%d" % i) for i in range(99)],
@@ -26,110 +26,112 @@ CONTENT = {
 
 
 def write_bolt(path: Path, content: dict[bytes, list[tuple[bytes, bytes]]] | None = None) -> None:
-    write_buckets(path, {bucket: [items] for bucket, items in (content or CONTENT).items()})
+    write_bolt_file(
+        path, {bucket: [items] for bucket, items in (content or BUCKET_CONTENTS).items()}
+    )
 
 
 @pytest.fixture
-def source(tmp_path: Path) -> Path:
+def bolt_path(tmp_path: Path) -> Path:
     path = tmp_path / "db"
     write_bolt(path)
     return path
 
 
 @pytest.fixture
-def target(tmp_path: Path) -> Path:
+def lmdb_path(tmp_path: Path) -> Path:
     return tmp_path / "kvorum.mdb"
 
 
-def content_of(path: Path) -> dict[bytes, list[tuple[bytes, bytes]]]:
+def read_buckets(path: Path) -> dict[bytes, list[tuple[bytes, bytes]]]:
     backend = Backend(path)
     try:
-        return {bucket: backend.range(bucket.decode(), b"", None) for bucket in CONTENT}
+        return {bucket: backend.range(bucket.decode(), b"", None) for bucket in BUCKET_CONTENTS}
     finally:
         backend.close()
 
 
-@pytest.mark.parametrize("batch", [1, 100, 8 << 20])
+@pytest.mark.parametrize("batch_bytes", [1, 100, 8 << 20])
 def test_every_bucket_is_copied(
-    source: Path, target: Path, monkeypatch: pytest.MonkeyPatch, batch: int
+    bolt_path: Path, lmdb_path: Path, monkeypatch: pytest.MonkeyPatch, batch_bytes: int
 ) -> None:
-    monkeypatch.setattr(bulk, "BATCH_BYTES", batch)
-    before = source.read_bytes()
-    import_go_database(source, target)
-    assert content_of(target) == CONTENT
-    assert source.read_bytes() == before
-    assert sorted(p.name for p in target.parent.iterdir() if "lock" not in p.name) == [
+    monkeypatch.setattr(bulk, "BATCH_BYTES", batch_bytes)
+    before = bolt_path.read_bytes()
+    import_bolt_database(bolt_path, lmdb_path)
+    assert read_buckets(lmdb_path) == BUCKET_CONTENTS
+    assert bolt_path.read_bytes() == before
+    assert sorted(p.name for p in lmdb_path.parent.iterdir() if "lock" not in p.name) == [
         "db",
         "kvorum.mdb",
     ]
-    assert not list(target.parent.glob("*import*"))
+    assert not list(lmdb_path.parent.glob("*import*"))
 
 
-def test_a_bucket_that_etcd_does_not_know(source: Path, target: Path) -> None:
-    source.unlink()
-    write_bolt(source, {**CONTENT, b"zoo": [(b"k", b"v")]})
+def test_unknown_bucket_is_rejected(bolt_path: Path, lmdb_path: Path) -> None:
+    bolt_path.unlink()
+    write_bolt(bolt_path, {**BUCKET_CONTENTS, b"zoo": [(b"k", b"v")]})
     with pytest.raises(
-        BadDataDirectory, match=r"db: it contains a bucket that etcd does not use: b'zoo'"
+        BadDataDirectoryError, match=r"db: it contains a bucket that etcd does not use: b'zoo'"
     ):
-        import_go_database(source, target)
-    assert not target.exists()
+        import_bolt_database(bolt_path, lmdb_path)
+    assert not lmdb_path.exists()
 
 
-@pytest.mark.parametrize("damage", ["empty", "cut", "other"])
-def test_a_damaged_database(source: Path, target: Path, damage: str) -> None:
-    whole = source.read_bytes()
-    source.write_bytes({"empty": b"", "cut": whole[:9000], "other": b"x" * 40_000}[damage])
-    with pytest.raises(BadDataDirectory, match=r"cannot convert .*db: "):
-        import_go_database(source, target)
-    assert not target.exists()
+@pytest.mark.parametrize("corruption", ["empty", "cut", "other"])
+def test_corrupt_database_is_rejected(bolt_path: Path, lmdb_path: Path, corruption: str) -> None:
+    intact = bolt_path.read_bytes()
+    bolt_path.write_bytes({"empty": b"", "cut": intact[:9000], "other": b"x" * 40_000}[corruption])
+    with pytest.raises(BadDataDirectoryError, match=r"cannot convert .*db: "):
+        import_bolt_database(bolt_path, lmdb_path)
+    assert not lmdb_path.exists()
 
 
-def test_a_database_that_etcd_has_open(source: Path, target: Path) -> None:
-    with source.open("rb") as held:
-        fcntl.flock(held, fcntl.LOCK_EX)
-        with pytest.raises(BadDataDirectory, match="cannot convert"):
-            import_go_database(source, target)
-    import_go_database(source, target)
-    assert content_of(target) == CONTENT
+def test_database_locked_by_etcd_is_rejected(bolt_path: Path, lmdb_path: Path) -> None:
+    with bolt_path.open("rb") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        with pytest.raises(BadDataDirectoryError, match="cannot convert"):
+            import_bolt_database(bolt_path, lmdb_path)
+    import_bolt_database(bolt_path, lmdb_path)
+    assert read_buckets(lmdb_path) == BUCKET_CONTENTS
 
 
-def test_what_an_interrupted_conversion_left_is_begun_again(
-    source: Path, target: Path, monkeypatch: pytest.MonkeyPatch
+def test_interrupted_conversion_starts_over(
+    bolt_path: Path, lmdb_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    class PowerCut(Exception): ...
+    class PowerLossError(Exception): ...
 
-    def cut(*_: object) -> None:
-        raise PowerCut
+    def simulate_power_loss(*_: object) -> None:
+        raise PowerLossError
 
     with monkeypatch.context() as patch:
-        patch.setattr(os, "replace", cut)
-        with pytest.raises(PowerCut):
-            import_go_database(source, target)
-    unfinished = target.with_name("kvorum.mdb.import")
+        patch.setattr(os, "replace", simulate_power_loss)
+        with pytest.raises(PowerLossError):
+            import_bolt_database(bolt_path, lmdb_path)
+    unfinished = lmdb_path.with_name("kvorum.mdb.import")
     assert unfinished.exists()
-    assert not target.exists()
+    assert not lmdb_path.exists()
     unfinished.write_bytes(b"half of it")
-    import_go_database(source, target)
-    assert content_of(target) == CONTENT
+    import_bolt_database(bolt_path, lmdb_path)
+    assert read_buckets(lmdb_path) == BUCKET_CONTENTS
     assert not unfinished.exists()
 
 
-def test_progress_of_a_large_one_is_shown(
+def test_progress_is_logged_for_large_database(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     """Ten times at the most, up to the end; a small one only begins and ends."""
     revs = [(i.to_bytes(8, "big") + b"_" + bytes(8), bytes(300)) for i in range(5000)]
     write_bolt(tmp_path / "db", {b"key": revs})
-    monkeypatch.setattr(convert, "PROGRESS_PAGES", 8)
-    import_go_database(tmp_path / "db", tmp_path / "small")
+    monkeypatch.setattr(convert, "PROGRESS_INTERVAL_PAGES", 8)
+    import_bolt_database(tmp_path / "db", tmp_path / "small")
     assert len(capfd.readouterr().err.splitlines()) == 2
-    monkeypatch.setattr(goimport, "_LARGE", 0)
-    import_go_database(tmp_path / "db", tmp_path / "large")
+    monkeypatch.setattr(goimport, "_PROGRESS_MIN_BYTES", 0)
+    import_bolt_database(tmp_path / "db", tmp_path / "large")
     lines = [json.loads(line) for line in capfd.readouterr().err.splitlines()]
-    first, *between, last = lines
+    first, *progress, last = lines
     assert first["msg"] == "converting etcd's database"
-    assert [line["percent"] for line in between] == list(range(10, 101, 10))
+    assert [line["percent"] for line in progress] == list(range(10, 101, 10))
     size = (tmp_path / "db").stat().st_size
-    assert {line["total-bytes"] for line in between} == {size}
+    assert {line["total-bytes"] for line in progress} == {size}
     assert last["msg"] == "converted etcd's database; the original was kept"
     assert last["entries"] == 5000

@@ -10,67 +10,78 @@ import pytest
 
 from kvorum.common.types import MemberID
 from kvorum.member.membership import RaftCluster
-from kvorum.member.server.cluster.handover import HandOver
-from tests.harness.buckets import DictBuckets
-from tests.unit.member.server.members_kit import ME, THREE, TWO, FakeRaft, member
+from kvorum.member.server.cluster.handover import LeaderTransfer
+from tests.harness.buckets import InMemoryBackend
+from tests.unit.member.server.members_kit import (
+    LOCAL_ID,
+    SECOND_ID,
+    THIRD_ID,
+    FakeRaft,
+    make_member,
+)
 
-PATIENCE = 2.0
+TRANSFER_TIMEOUT_SECONDS = 2.0
 
 
-class Bench:
+class LeaderTransferHarness:
     """A leader of three, connected with the others; its ``now`` is the loop's."""
 
-    def __init__(self, *others: MemberID) -> None:
+    def __init__(self, *peers: MemberID) -> None:
         self.now = 100.0
         self.raft: Any = FakeRaft()
-        self.raft.log_hangs = True
-        since = {TWO: 20.0, THREE: 10.0}
-        self.raft.transport = SimpleNamespace(active_since=since.get)
-        cluster = RaftCluster(7, ME, DictBuckets())
-        for one in (ME, *others):
-            cluster.add(member(one))
+        self.raft.is_wal_stalled = True
+        connected_since = {SECOND_ID: 20.0, THIRD_ID: 10.0}
+        self.raft.transport = SimpleNamespace(active_since=connected_since.get)
+        cluster = RaftCluster(7, LOCAL_ID, InMemoryBackend())
+        for member_id in (LOCAL_ID, *peers):
+            cluster.add(make_member(member_id))
         loop: Any = SimpleNamespace(time=lambda: self.now)
-        self.hand_over = HandOver(
-            self.raft, cluster, loop, tick=0.0, patience=PATIENCE, spawn=self._begin
+        self.leader_transfer = LeaderTransfer(
+            self.raft,
+            cluster,
+            loop,
+            tick=0.0,
+            timeout=TRANSFER_TIMEOUT_SECONDS,
+            spawn=self._start_coroutine,
         )
 
-    def _begin(self, work: Coroutine[Any, Any, None]) -> None:
+    def _start_coroutine(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Run it until it waits."""
-        work.send(None)
-        work.close()
+        coroutine.send(None)
+        coroutine.close()
 
-    def wait(self, seconds: float) -> list[MemberID]:
+    def advance_time(self, seconds: float) -> list[MemberID]:
         """To whom it was handed over meanwhile."""
         for _ in range(int(seconds * 2)):
             self.now += 0.5
-            self.hand_over.check_log()
-        given, self.raft.transfers = self.raft.transfers, []
-        return given  # type: ignore[no-any-return]
+            self.leader_transfer.transfer_if_stalled()
+        transferees, self.raft.transfers = self.raft.transfers, []
+        return transferees  # type: ignore[no-any-return]
 
 
 @pytest.fixture
-def bench() -> Bench:
-    return Bench(TWO, THREE)
+def harness() -> LeaderTransferHarness:
+    return LeaderTransferHarness(SECOND_ID, THIRD_ID)
 
 
-def test_a_disk_that_does_not_answer(bench: Bench) -> None:
-    assert bench.wait(0.5) == [THREE]
-    assert bench.wait(PATIENCE - 0.5) == []
-    assert bench.wait(0.5) == [THREE]  # nothing came of it: once more
+def test_stalled_disk_triggers_transfer_with_retries(harness: LeaderTransferHarness) -> None:
+    assert harness.advance_time(0.5) == [THIRD_ID]
+    assert harness.advance_time(TRANSFER_TIMEOUT_SECONDS - 0.5) == []
+    assert harness.advance_time(0.5) == [THIRD_ID]  # nothing came of it: once more
 
 
-def test_a_disk_that_works_again(bench: Bench) -> None:
-    assert bench.wait(0.5) == [THREE]
-    bench.raft.log_hangs = False
-    assert bench.wait(5 * PATIENCE) == []
-    bench.raft.log_hangs = True
-    assert bench.wait(0.5) == [THREE]
+def test_transfers_stop_when_disk_recovers(harness: LeaderTransferHarness) -> None:
+    assert harness.advance_time(0.5) == [THIRD_ID]
+    harness.raft.is_wal_stalled = False
+    assert harness.advance_time(5 * TRANSFER_TIMEOUT_SECONDS) == []
+    harness.raft.is_wal_stalled = True
+    assert harness.advance_time(0.5) == [THIRD_ID]
 
 
-def test_only_a_leader_has_an_office(bench: Bench) -> None:
-    bench.raft.leader = TWO
-    assert bench.wait(5 * PATIENCE) == []
+def test_follower_does_not_transfer_leadership(harness: LeaderTransferHarness) -> None:
+    harness.raft.leader = SECOND_ID
+    assert harness.advance_time(5 * TRANSFER_TIMEOUT_SECONDS) == []
 
 
-def test_a_member_alone_has_nobody() -> None:
-    assert Bench().wait(5 * PATIENCE) == []
+def test_single_member_does_not_transfer_leadership() -> None:
+    assert LeaderTransferHarness().advance_time(5 * TRANSFER_TIMEOUT_SECONDS) == []

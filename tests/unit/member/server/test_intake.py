@@ -22,44 +22,46 @@ from kvorum.member.raft.types import (
     Snapshot,
     SnapshotMetadata,
 )
-from kvorum.member.server.consensus import intake as module
-from kvorum.member.server.consensus.intake import Intake
+from kvorum.member.server.consensus import intake as inbox_module
+from kvorum.member.server.consensus.intake import Inbox
 from kvorum.member.server.consensus.proposer import Proposer
-from kvorum.member.server.consensus.request import RequestIds
-from kvorum.member.server.errors import CannotApply
-from tests.unit.member.server.server_kit import Caller
+from kvorum.member.server.consensus.request import RequestIdGenerator
+from kvorum.member.server.errors import ApplyError
+from tests.unit.member.server.server_kit import RecordingCaller
 
-ME, LEADER, OTHER = MemberID(1), MemberID(2), MemberID(3)
+LOCAL_ID, LEADER_ID, PEER_ID = MemberID(1), MemberID(2), MemberID(3)
 
 
-class Bench:
+class InboxHarness:
     """A member among ``voters``, with what it sends and logs."""
 
     def __init__(self, *voters: MemberID) -> None:
-        self.woken = 0
-        self.proposer = Proposer(RequestIds(ME, 0), max_request_bytes=1000, clock=lambda: 0.0)
+        self.wake_count = 0
+        self.proposer = Proposer(
+            RequestIdGenerator(LOCAL_ID, 0), max_request_bytes=1000, clock=lambda: 0.0
+        )
         storage = MemoryStorage()
         state = ConfState(voters)
         storage.apply_snapshot(Snapshot(metadata=SnapshotMetadata(state, Index(1), Term(1))))
-        self.node = RawNode(Config(id=ME, storage=storage))
+        self.node = RawNode(Config(id=LOCAL_ID, storage=storage))
         self.storage = storage
         self.connected = True
-        self.intake = Intake(
+        self.inbox = Inbox(
             self.node,
             self.proposer,
             wake=self._wake,
-            reaches=lambda member: self.connected,
-            examine=self.examine,
+            is_connected=lambda member: self.connected,
+            validate_entry=self.validate_entry,
         )
 
     def _wake(self) -> None:
-        self.woken += 1
+        self.wake_count += 1
 
-    def examine(self, entry: Entry) -> None:
+    def validate_entry(self, entry: Entry) -> None:
         if entry.data.startswith(b"?"):
-            raise CannotApply(entry.data.decode())
+            raise ApplyError(entry.data.decode())
 
-    def run(self) -> list[Message]:
+    def process_raft_output(self) -> list[Message]:
         """Carry out all that is asked for; what goes to others."""
         sent = []
         node = self.node
@@ -67,210 +69,216 @@ class Bench:
             sent += node.take_messages()
             if (write := node.take_unstable()) is not None:
                 self.storage.append(write.entries)
-                sent += node.persisted(write)
+                sent += node.on_persisted(write)
             for entry in node.take_committed():
                 if entry.type is not EntryType.NORMAL:
                     node.apply_conf_change(ConfChange())
-                node.applied(entry.index)
+                node.on_applied(entry.index)
         return sent
 
-    def lead(self) -> Bench:
+    def become_leader(self) -> InboxHarness:
         self.node.campaign()
-        self.run()
+        self.process_raft_output()
         return self
 
-    def follow(self) -> Bench:
-        self.node.step(Message(MsgType.HEARTBEAT, ME, LEADER, Term(5)))
-        self.run()
+    def become_follower(self) -> InboxHarness:
+        self.node.step(Message(MsgType.HEARTBEAT, LOCAL_ID, LEADER_ID, Term(5)))
+        self.process_raft_output()
         return self
 
-    def put(self, key: str) -> Caller:
-        caller = Caller()
+    def propose_put(self, key: str) -> RecordingCaller:
+        caller = RecordingCaller()
         request = pb.PutRequest(key=key.encode())
         self.proposer.propose("put", request, caller)
         return caller
 
-    def change(self, member: int) -> Caller:
-        caller = Caller()
+    def propose_member_update(self, member: int) -> RecordingCaller:
+        caller = RecordingCaller()
         kind = ConfChangeType.UPDATE_NODE
         self.proposer.propose_conf_change(ConfChange(kind, MemberID(member)), caller)
         return caller
 
-    def logged(self) -> list[Entry]:
+    def get_log_entries(self) -> list[Entry]:
         last = self.storage.last_index()
         first = self.storage.first_index()
         return self.storage.entries(first, Index(last + 1), 1 << 30) if last >= first else []
 
-    def changes(self) -> int:
-        return sum(entry.type is not EntryType.NORMAL for entry in self.logged())
+    def count_conf_changes(self) -> int:
+        return sum(entry.type is not EntryType.NORMAL for entry in self.get_log_entries())
 
 
-def prop(*data: bytes) -> Message:
-    return Message(MsgType.PROP, ME, OTHER, entries=[Entry(data=one) for one in data])
+def make_proposal(*data: bytes) -> Message:
+    return Message(
+        MsgType.PROP, LOCAL_ID, PEER_ID, entries=[Entry(data=payload) for payload in data]
+    )
 
 
-def conf_prop(member: int) -> Message:
+def make_conf_change_proposal(member: int) -> Message:
     kind, data = encode_conf_change(ConfChange(ConfChangeType.UPDATE_NODE, MemberID(member)))
-    return Message(MsgType.PROP, ME, OTHER, entries=[Entry(type=kind, data=data)])
+    return Message(MsgType.PROP, LOCAL_ID, PEER_ID, entries=[Entry(type=kind, data=data)])
 
 
-def test_what_others_propose_goes_with_what_is_proposed_here() -> None:
-    bench = Bench(ME).lead()
-    bench.put("own")
-    bench.intake.receive(prop(b"x", b"y"))
-    bench.intake.receive(prop(b"z"))
-    assert bench.woken == 1
-    bench.intake.step_messages()
-    before = len(bench.logged())
-    bench.intake.propose(writing=True)
-    assert not bench.node.has_output()  # a write is under way: they wait for its end
-    bench.intake.propose(writing=False)
-    bench.run()
-    assert [entry.data for entry in bench.logged()[before:]][1:] == [b"x", b"y", b"z"]
+def test_forwarded_proposals_are_batched_with_local_ones() -> None:
+    harness = InboxHarness(LOCAL_ID).become_leader()
+    harness.propose_put("own")
+    harness.inbox.receive(make_proposal(b"x", b"y"))
+    harness.inbox.receive(make_proposal(b"z"))
+    assert harness.wake_count == 1
+    harness.inbox.step_messages()
+    before = len(harness.get_log_entries())
+    harness.inbox.flush_proposals(writing=True)
+    assert not harness.node.has_output()  # a write is under way: they wait for its end
+    harness.inbox.flush_proposals(writing=False)
+    harness.process_raft_output()
+    assert [entry.data for entry in harness.get_log_entries()[before:]][1:] == [b"x", b"y", b"z"]
 
 
-def test_what_would_not_reach_the_leader_waits() -> None:
+def test_proposals_wait_while_leader_is_unreachable() -> None:
     """Sent into nowhere it would be lost; so it goes to the next leader."""
-    bench = Bench(ME, LEADER, OTHER).follow()
-    bench.connected = False
-    bench.put("a")
-    bench.intake.propose(writing=False)
-    assert not bench.run()
-    bench.connected = True
-    bench.intake.propose(writing=False)
-    (message,) = bench.run()
+    harness = InboxHarness(LOCAL_ID, LEADER_ID, PEER_ID).become_follower()
+    harness.connected = False
+    harness.propose_put("a")
+    harness.inbox.flush_proposals(writing=False)
+    assert not harness.process_raft_output()
+    harness.connected = True
+    harness.inbox.flush_proposals(writing=False)
+    (message,) = harness.process_raft_output()
     assert message.type is MsgType.PROP
 
 
-def test_what_has_waited_too_long_is_not_proposed_any_more() -> None:
-    bench = Bench(ME, LEADER, OTHER)
-    caller, change = bench.put("a"), bench.change(7)
-    bench.proposer.expire(1.0, lambda started: errors.Timeout)
-    assert caller.failure == change.failure == errors.Timeout.message
-    bench.follow()
-    bench.intake.propose(writing=False)
-    assert all(m.type is not MsgType.PROP for m in bench.run())
+def test_expired_proposals_are_dropped() -> None:
+    harness = InboxHarness(LOCAL_ID, LEADER_ID, PEER_ID)
+    caller, change = harness.propose_put("a"), harness.propose_member_update(7)
+    harness.proposer.expire(1.0, lambda started: errors.Timeout)
+    assert caller.error_message == change.error_message == errors.Timeout.message
+    harness.become_follower()
+    harness.inbox.flush_proposals(writing=False)
+    assert all(m.type is not MsgType.PROP for m in harness.process_raft_output())
 
 
-def test_one_change_of_the_members_at_a_time() -> None:
-    bench = Bench(ME).lead()
-    bench.change(7)
-    bench.change(8)
-    bench.intake.receive(conf_prop(9))
-    bench.intake.step_messages()
+def test_conf_changes_are_proposed_serially() -> None:
+    harness = InboxHarness(LOCAL_ID).become_leader()
+    harness.propose_member_update(7)
+    harness.propose_member_update(8)
+    harness.inbox.receive(make_conf_change_proposal(9))
+    harness.inbox.step_messages()
     for proposed in (1, 2, 3, 3):
-        bench.intake.propose(writing=False)
-        bench.intake.propose(writing=False)  # the one before is not applied yet
-        bench.run()
-        assert bench.changes() == proposed
+        harness.inbox.flush_proposals(writing=False)
+        harness.inbox.flush_proposals(writing=False)  # the one before is not applied yet
+        harness.process_raft_output()
+        assert harness.count_conf_changes() == proposed
 
 
-def test_who_leads_no_more_passes_on_what_it_held() -> None:
-    bench = Bench(ME).lead()
-    bench.change(7)
-    bench.change(8)
-    bench.intake.receive(prop(b"x"))
-    bench.intake.step_messages()
-    bench.intake.propose(writing=True)
-    bench.run()
-    bench.follow()
-    bench.intake.propose(writing=False)
-    (message,) = bench.run()
-    assert message.to == LEADER
+def test_deposed_leader_forwards_queued_proposals() -> None:
+    harness = InboxHarness(LOCAL_ID).become_leader()
+    harness.propose_member_update(7)
+    harness.propose_member_update(8)
+    harness.inbox.receive(make_proposal(b"x"))
+    harness.inbox.step_messages()
+    harness.inbox.flush_proposals(writing=True)
+    harness.process_raft_output()
+    harness.become_follower()
+    harness.inbox.flush_proposals(writing=False)
+    (message,) = harness.process_raft_output()
+    assert message.to == LEADER_ID
     assert [entry.type for entry in message.entries] == [
         EntryType.NORMAL,
         EntryType.CONF_CHANGE,
         EntryType.CONF_CHANGE,
     ]
-    assert not bench.proposer.forwarded
+    assert not harness.proposer.forwarded
 
 
-def test_while_the_office_is_handed_over_all_wait() -> None:
-    bench = Bench(ME, LEADER, OTHER)
-    bench.node.campaign()
-    bench.run()
-    vote = Message(MsgType.VOTE_RESP, ME, LEADER, bench.node.raft.term)
-    bench.node.step(vote)
-    bench.run()
-    bench.node.transfer_leader(LEADER)
-    caller = bench.put("a")
-    bench.intake.receive(prop(b"x"))
-    bench.intake.step_messages()
-    bench.intake.propose(writing=False)
-    assert all(not message.entries for message in bench.run() if message.type is MsgType.PROP)
-    bench.follow()
-    bench.intake.propose(writing=False)
-    (message,) = [m for m in bench.run() if m.type is MsgType.PROP]
+def test_proposals_wait_during_leader_transfer() -> None:
+    harness = InboxHarness(LOCAL_ID, LEADER_ID, PEER_ID)
+    harness.node.campaign()
+    harness.process_raft_output()
+    vote = Message(MsgType.VOTE_RESP, LOCAL_ID, LEADER_ID, harness.node.raft.term)
+    harness.node.step(vote)
+    harness.process_raft_output()
+    harness.node.transfer_leader(LEADER_ID)
+    caller = harness.propose_put("a")
+    harness.inbox.receive(make_proposal(b"x"))
+    harness.inbox.step_messages()
+    harness.inbox.flush_proposals(writing=False)
+    assert all(
+        not message.entries
+        for message in harness.process_raft_output()
+        if message.type is MsgType.PROP
+    )
+    harness.become_follower()
+    harness.inbox.flush_proposals(writing=False)
+    (message,) = [m for m in harness.process_raft_output() if m.type is MsgType.PROP]
     assert len(message.entries) == 2
-    assert caller.answers == []
+    assert caller.responses == []
 
 
-def test_what_others_propose_is_kept_for_the_next_leader_and_not_for_ever() -> None:
-    bench = Bench(ME, LEADER, OTHER)
-    bench.intake.receive(prop(b"x"))
-    bench.intake.step_messages()
+def test_forwarded_proposals_wait_limited_time_for_next_leader() -> None:
+    harness = InboxHarness(LOCAL_ID, LEADER_ID, PEER_ID)
+    harness.inbox.receive(make_proposal(b"x"))
+    harness.inbox.step_messages()
     for _ in range(20):
-        bench.intake.propose(writing=False)
-        bench.intake.tick()
-    bench.follow()
-    bench.intake.propose(writing=False)
-    (message,) = bench.run()
+        harness.inbox.flush_proposals(writing=False)
+        harness.inbox.tick()
+    harness.become_follower()
+    harness.inbox.flush_proposals(writing=False)
+    (message,) = harness.process_raft_output()
     assert [entry.data for entry in message.entries] == [b"x"]
-    bench.node.forget_leader()
-    bench.intake.receive(prop(b"y"))
-    bench.intake.step_messages()
+    harness.node.forget_leader()
+    harness.inbox.receive(make_proposal(b"y"))
+    harness.inbox.step_messages()
     for _ in range(21):
-        bench.intake.tick()
-    assert bench.intake.lost == 1
-    bench.follow()
-    bench.intake.propose(writing=False)
-    assert not bench.run()
+        harness.inbox.tick()
+    assert harness.inbox.dropped == 1
+    harness.become_follower()
+    harness.inbox.flush_proposals(writing=False)
+    assert not harness.process_raft_output()
 
 
-def test_a_leader_whose_disk_hangs_forgets_nothing() -> None:
+def test_leader_with_stalled_disk_keeps_forwarded_proposals() -> None:
     """Its log would not, either, and those who wait have more patience than an election."""
-    bench = Bench(ME).lead()
-    before = len(bench.logged())
-    bench.intake.receive(prop(b"x"))
-    bench.intake.step_messages()
+    harness = InboxHarness(LOCAL_ID).become_leader()
+    before = len(harness.get_log_entries())
+    harness.inbox.receive(make_proposal(b"x"))
+    harness.inbox.step_messages()
     for _ in range(100):
-        bench.intake.propose(writing=True)
-        bench.intake.tick()
-    bench.intake.propose(writing=False)
-    bench.run()
-    assert [entry.data for entry in bench.logged()[before:]] == [b"x"]
-    assert bench.intake.lost == 0
+        harness.inbox.flush_proposals(writing=True)
+        harness.inbox.tick()
+    harness.inbox.flush_proposals(writing=False)
+    harness.process_raft_output()
+    assert [entry.data for entry in harness.get_log_entries()[before:]] == [b"x"]
+    assert harness.inbox.dropped == 0
 
 
 @pytest.mark.parametrize(
     "message",
     [
-        Message(MsgType.HUP, ME, OTHER),  # none that comes from others
-        Message(MsgType.APP_RESP, ME, MemberID(99), Term(2), index=Index(1)),  # a stranger
+        Message(MsgType.HUP, LOCAL_ID, PEER_ID),  # none that comes from others
+        Message(MsgType.APP_RESP, LOCAL_ID, MemberID(99), Term(2), index=Index(1)),  # a stranger
     ],
 )
-def test_what_raft_refuses_is_ignored(message: Message) -> None:
-    bench = Bench(ME, LEADER, OTHER)
-    bench.intake.receive(message)
-    bench.intake.step_messages()
-    assert not bench.run()
+def test_messages_rejected_by_raft_are_ignored(message: Message) -> None:
+    harness = InboxHarness(LOCAL_ID, LEADER_ID, PEER_ID)
+    harness.inbox.receive(message)
+    harness.inbox.step_messages()
+    assert not harness.process_raft_output()
 
 
 @pytest.mark.interpreted_only
-def test_all_of_it_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "MAX_MESSAGES", 2)
-    monkeypatch.setattr(module, "MAX_FOREIGN", 3)
-    monkeypatch.setattr(module, "MAX_CONF_CHANGES", 1)
-    bench = Bench(ME).lead()
+def test_all_queues_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(inbox_module, "MAX_QUEUED_MESSAGES", 2)
+    monkeypatch.setattr(inbox_module, "MAX_FORWARDED_PROPOSALS", 3)
+    monkeypatch.setattr(inbox_module, "MAX_CONF_CHANGES", 1)
+    harness = InboxHarness(LOCAL_ID).become_leader()
     for _ in range(3):
-        bench.intake.receive(prop(b"x", b"y"))
-    assert bench.intake.lost == 1
-    bench.intake.step_messages()
-    assert bench.intake.lost == 2
+        harness.inbox.receive(make_proposal(b"x", b"y"))
+    assert harness.inbox.dropped == 1
+    harness.inbox.step_messages()
+    assert harness.inbox.dropped == 2
     for member in (7, 8):
-        bench.intake.receive(conf_prop(member))
-    bench.intake.step_messages()
-    assert bench.intake.lost == 3
-    bench.intake.propose(writing=False)
-    bench.run()
-    assert bench.changes() == 1
+        harness.inbox.receive(make_conf_change_proposal(member))
+    harness.inbox.step_messages()
+    assert harness.inbox.dropped == 3
+    harness.inbox.flush_proposals(writing=False)
+    harness.process_raft_output()
+    assert harness.count_conf_changes() == 1

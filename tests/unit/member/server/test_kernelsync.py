@@ -14,113 +14,113 @@ import pytest
 import uvloop
 
 from kvorum.member.server.disk import kernelsync
-from kvorum.member.server.disk.kernelsync import KernelSync
-from tests.harness.need import need
+from kvorum.member.server.disk.kernelsync import AioFileSyncer
+from tests.harness.need import require_prerequisite
 
-Story = Callable[[KernelSync, int], Awaitable[None]]
+SyncScenario = Callable[[AioFileSyncer, int], Awaitable[None]]
 
 
-def run(runner: Callable[[Any], None], folder: Path, story: Story) -> None:
-    async def whole() -> None:
-        kernel = KernelSync.open(asyncio.get_running_loop())
-        need(kernel is not None, "no native asynchronous I/O here")
-        assert kernel is not None
-        fd = os.open(folder / "file", os.O_RDWR | os.O_CREAT)
+def run_scenario(runner: Callable[[Any], None], directory: Path, scenario: SyncScenario) -> None:
+    async def main() -> None:
+        syncer = AioFileSyncer.open_if_supported(asyncio.get_running_loop())
+        require_prerequisite(syncer is not None, "no native asynchronous I/O here")
+        assert syncer is not None
+        fd = os.open(directory / "file", os.O_RDWR | os.O_CREAT)
         try:
-            await story(kernel, fd)
+            await scenario(syncer, fd)
         finally:
-            kernel.close()
-            kernel.close()  # once more does nothing
+            syncer.close()
+            syncer.close()  # once more does nothing
             os.close(fd)
 
-    runner(whole())
+    runner(main())
 
 
-runners = pytest.mark.parametrize("runner", [asyncio.run, uvloop.run])
+for_each_event_loop = pytest.mark.parametrize("runner", [asyncio.run, uvloop.run])
 
 
-@runners
-def test_syncs_one_after_the_other(runner: Any, tmp_path: Path) -> None:
-    async def story(kernel: KernelSync, fd: int) -> None:
+@for_each_event_loop
+def test_sequential_syncs_complete(runner: Any, tmp_path: Path) -> None:
+    async def scenario(syncer: AioFileSyncer, fd: int) -> None:
         loop = asyncio.get_running_loop()
         for _ in range(100):
             os.write(fd, b"x" * 5000)
-            told = loop.create_future()
-            kernel.start(fd, told.set_result)
-            assert not told.done()
-            assert await asyncio.wait_for(told, 10) is None
+            future = loop.create_future()
+            syncer.start_call(fd, future.set_result)
+            assert not future.done()
+            assert await asyncio.wait_for(future, 10) is None
 
-    run(runner, tmp_path, story)
+    run_scenario(runner, tmp_path, scenario)
 
 
-@runners
-def test_the_next_may_begin_as_soon_as_one_is_told(runner: Any, tmp_path: Path) -> None:
-    async def story(kernel: KernelSync, fd: int) -> None:
-        left, done = 20, asyncio.Event()
+@for_each_event_loop
+def test_next_sync_can_start_from_callback(runner: Any, tmp_path: Path) -> None:
+    async def scenario(syncer: AioFileSyncer, fd: int) -> None:
+        remaining, done = 20, asyncio.Event()
 
-        def again(error: OSError | None) -> None:
-            nonlocal left
+        def on_synced(error: OSError | None) -> None:
+            nonlocal remaining
             assert error is None
-            left -= 1
-            if left:
-                kernel.start(fd, again)
+            remaining -= 1
+            if remaining:
+                syncer.start_call(fd, on_synced)
             else:
                 done.set()
 
-        kernel.start(fd, again)
+        syncer.start_call(fd, on_synced)
         await asyncio.wait_for(done.wait(), 10)
 
-    run(runner, tmp_path, story)
+    run_scenario(runner, tmp_path, scenario)
 
 
-@runners
-def test_a_wait_blocks_until_it_is_told(runner: Any, tmp_path: Path) -> None:
-    async def story(kernel: KernelSync, fd: int) -> None:
-        told: list[OSError | None] = []
-        kernel.wait()  # for nothing
-        kernel.start(fd, told.append)
-        kernel.wait()
-        assert told == [None]
+@for_each_event_loop
+def test_wait_blocks_until_callback_has_run(runner: Any, tmp_path: Path) -> None:
+    async def scenario(syncer: AioFileSyncer, fd: int) -> None:
+        results: list[OSError | None] = []
+        syncer.wait_for_data()  # for nothing
+        syncer.start_call(fd, results.append)
+        syncer.wait_for_data()
+        assert results == [None]
         await asyncio.sleep(0)  # the loop finds nothing left
-        assert told == [None]
+        assert results == [None]
 
-    run(runner, tmp_path, story)
+    run_scenario(runner, tmp_path, scenario)
 
 
-def test_a_file_that_cannot_be_synced_is_refused(tmp_path: Path) -> None:
-    async def story(kernel: KernelSync, fd: int) -> None:
+def test_unsyncable_descriptor_is_rejected(tmp_path: Path) -> None:
+    async def scenario(syncer: AioFileSyncer, fd: int) -> None:
         reader, writer = os.pipe()
         with pytest.raises(OSError, match="EINVAL"):
-            kernel.start(writer, lambda error: pytest.fail("told"))
+            syncer.start_call(writer, lambda error: pytest.fail("told"))
         os.close(reader)
         os.close(writer)
         with pytest.raises(OSError, match="EBADF"):
-            kernel.start(writer, lambda error: pytest.fail("told"))
-        told: list[OSError | None] = []
-        kernel.start(fd, told.append)  # it goes on with others
-        kernel.wait()
-        assert told == [None]
+            syncer.start_call(writer, lambda error: pytest.fail("told"))
+        results: list[OSError | None] = []
+        syncer.start_call(fd, results.append)  # it goes on with others
+        syncer.wait_for_data()
+        assert results == [None]
 
-    run(asyncio.run, tmp_path, story)
+    run_scenario(asyncio.run, tmp_path, scenario)
 
 
-def test_a_negative_result_is_the_error(tmp_path: Path) -> None:
+def test_negative_result_is_converted_to_oserror(tmp_path: Path) -> None:
     """The library tells it as a number without a sign; were it to change that, too."""
 
-    async def story(kernel: KernelSync, fd: int) -> None:
+    async def scenario(syncer: AioFileSyncer, fd: int) -> None:
         for result in (2**64 - 5, -5):
-            told: list[OSError | None] = []
-            kernel.start(fd, told.append)
-            kernel._operation.set_callback(lambda _, result=result: kernel._results.append(result))
-            kernel.wait()
-            (error,) = told
+            results: list[OSError | None] = []
+            syncer.start_call(fd, results.append)
+            syncer._operation.set_callback(lambda _, result=result: syncer._results.append(result))
+            syncer.wait_for_data()
+            (error,) = results
             assert error is not None
             assert (error.errno, error.strerror) == (5, "Input/output error")
 
-    run(asyncio.run, tmp_path, story)
+    run_scenario(asyncio.run, tmp_path, scenario)
 
 
-class Full:
+class FullAioContext:
     """A kernel that has no room."""
 
     fileno = 0
@@ -129,43 +129,43 @@ class Full:
         raise OverflowError("Insufficient resources are available to queue any iocbs [EAGAIN]")
 
 
-def test_a_kernel_without_room_is_told_apart(tmp_path: Path) -> None:
-    async def story(kernel: KernelSync, fd: int) -> None:
-        context, kernel._context = kernel._context, Full()
+def test_full_aio_queue_raises_blocking_io_error(tmp_path: Path) -> None:
+    async def scenario(syncer: AioFileSyncer, fd: int) -> None:
+        context, syncer._context = syncer._context, FullAioContext()
         with pytest.raises(BlockingIOError):
-            kernel.start(fd, lambda error: pytest.fail("told"))
-        kernel._context = context
+            syncer.start_call(fd, lambda error: pytest.fail("told"))
+        syncer._context = context
 
-    run(asyncio.run, tmp_path, story)
+    run_scenario(asyncio.run, tmp_path, scenario)
 
 
-def test_nothing_is_left_open(tmp_path: Path) -> None:
-    async def story(kernel: KernelSync, fd: int) -> None:
+def test_close_does_not_leak_descriptors(tmp_path: Path) -> None:
+    async def scenario(syncer: AioFileSyncer, fd: int) -> None:
         loop = asyncio.get_running_loop()
         gc.collect()
         before = len(os.listdir("/proc/self/fd"))
         for _ in range(3):
-            other = KernelSync.open(loop)
+            other = AioFileSyncer.open_if_supported(loop)
             assert other is not None
-            other.start(fd, lambda error: None)
-            other.wait()
+            other.start_call(fd, lambda error: None)
+            other.wait_for_data()
             other.close()
         gc.collect()
         assert len(os.listdir("/proc/self/fd")) <= before
 
-    run(asyncio.run, tmp_path, story)
+    run_scenario(asyncio.run, tmp_path, scenario)
 
 
-def test_a_loop_that_is_gone_is_no_reason_not_to_close(tmp_path: Path) -> None:
+def test_close_succeeds_after_loop_is_closed(tmp_path: Path) -> None:
     loop = uvloop.new_event_loop()
-    kernel = KernelSync.open(loop)
-    need(kernel is not None, "no native asynchronous I/O here")
-    assert kernel is not None
+    syncer = AioFileSyncer.open_if_supported(loop)
+    require_prerequisite(syncer is not None, "no native asynchronous I/O here")
+    assert syncer is not None
     loop.close()
-    kernel.close()
+    syncer.close()
 
 
-class NoRoom:
+class ExhaustedAioModule:
     """A module whose kernel has used up fs.aio-max-nr."""
 
     @staticmethod
@@ -173,7 +173,7 @@ class NoRoom:
         raise SystemError(errno.EAGAIN, "Resource temporarily unavailable")
 
 
-class NoReaders(asyncio.SelectorEventLoop):
+class LoopWithoutAddReader(asyncio.SelectorEventLoop):
     def add_reader(self, fd: Any, *_: object) -> None:
         if not isinstance(fd, int):
             return super().add_reader(fd, *_)  # its own
@@ -182,7 +182,7 @@ class NoReaders(asyncio.SelectorEventLoop):
 
 @pytest.mark.interpreted_only
 @pytest.mark.parametrize(
-    ("lacks", "reason"),
+    ("missing", "reason"),
     [
         ("the library", "no module caio.linux_aio"),
         ("the C module", "no module caio.linux_aio"),
@@ -190,19 +190,19 @@ class NoReaders(asyncio.SelectorEventLoop):
         ("readers", "files are not watched"),
     ],
 )
-def test_where_it_is_not_to_be_had(
-    lacks: str, reason: str, monkeypatch: pytest.MonkeyPatch
+def test_open_logs_reason_when_aio_is_unavailable(
+    missing: str, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reasons: list[str] = []
-    monkeypatch.setattr(kernelsync, "log_unavailable", lambda error: reasons.append(str(error)))
-    loop = NoReaders() if lacks == "readers" else asyncio.new_event_loop()
-    if lacks == "the library":
+    monkeypatch.setattr(kernelsync, "log_aio_unavailable", lambda error: reasons.append(str(error)))
+    loop = LoopWithoutAddReader() if missing == "readers" else asyncio.new_event_loop()
+    if missing == "the library":
         monkeypatch.setattr(kernelsync, "find_spec", lambda name: None)
-    elif lacks == "the C module":
+    elif missing == "the C module":
         monkeypatch.setattr(kernelsync.PathFinder, "find_spec", lambda *_: None)
-    elif lacks == "room":
-        monkeypatch.setattr(kernelsync, "_native_aio", lambda: NoRoom)
-    assert KernelSync.open(loop) is None
+    elif missing == "room":
+        monkeypatch.setattr(kernelsync, "_import_linux_aio", lambda: ExhaustedAioModule)
+    assert AioFileSyncer.open_if_supported(loop) is None
     loop.close()
     assert len(reasons) == 1
     assert reason in reasons[0]

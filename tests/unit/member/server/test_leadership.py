@@ -7,90 +7,96 @@ import asyncio
 import pytest
 
 from kvorum.common.types import Index, MemberID
-from tests.unit.member.server.members_kit import ME, TWO, Bench, member, on_a_loop
+from tests.unit.member.server.members_kit import (
+    LOCAL_ID,
+    SECOND_ID,
+    MembershipHarness,
+    make_member,
+    run_in_new_loop,
+)
 
 
-@on_a_loop
-async def test_a_leader_that_ticks_is_sure() -> None:
-    bench = Bench()
-    now = bench.loop.time()
-    bench.leadership.ticked()
-    assert bench.leadership.is_sure(now)
-    assert not bench.leadership.is_sure(now + 0.5)
-    bench.fresh = False  # nobody needs to be asked
-    assert await bench.leadership.is_confirmed()
+@run_in_new_loop
+async def test_leader_with_recent_tick_skips_quorum_check() -> None:
+    harness = MembershipHarness()
+    now = harness.loop.time()
+    harness.leadership.on_tick()
+    assert harness.leadership.can_skip_quorum_check(now)
+    assert not harness.leadership.can_skip_quorum_check(now + 0.5)
+    harness.confirms_reads = False  # nobody needs to be asked
+    assert await harness.leadership.ensure_leadership()
 
 
-@on_a_loop
-async def test_after_a_break_a_quorum_is_asked() -> None:
+@run_in_new_loop
+async def test_pause_forces_quorum_check() -> None:
     """Also when the first thing that is noticed after it is a tick."""
-    bench = Bench()
-    bench.leadership._last_tick -= 0.4
-    bench.leadership.ticked()
-    assert not bench.leadership.is_sure(bench.loop.time())
-    assert await bench.leadership.is_confirmed()
-    assert bench.leadership.is_sure(bench.loop.time())
+    harness = MembershipHarness()
+    harness.leadership._last_tick -= 0.4
+    harness.leadership.on_tick()
+    assert not harness.leadership.can_skip_quorum_check(harness.loop.time())
+    assert await harness.leadership.ensure_leadership()
+    assert harness.leadership.can_skip_quorum_check(harness.loop.time())
 
 
-@on_a_loop
+@run_in_new_loop
 @pytest.mark.interpreted_only
-async def test_a_break_while_a_quorum_is_asked_counts() -> None:
-    bench = Bench()
-    bench.leadership._last_tick -= 0.4
-    bench.leadership.ticked()
-    bench.fresh = False
-    task = asyncio.ensure_future(bench.leadership.is_confirmed())
+async def test_pause_during_quorum_check_forces_another_check() -> None:
+    harness = MembershipHarness()
+    harness.leadership._last_tick -= 0.4
+    harness.leadership.on_tick()
+    harness.confirms_reads = False
+    task = asyncio.ensure_future(harness.leadership.ensure_leadership())
     await asyncio.sleep(0)
     await asyncio.sleep(0)
-    bench.leadership._last_tick -= 0.4
-    bench.leadership.ticked()
-    bench.fresh = True
-    bench.reads.ask_again()
+    harness.leadership._last_tick -= 0.4
+    harness.leadership.on_tick()
+    harness.confirms_reads = True
+    harness.reads.retry_read_index()
     assert await task
-    assert not bench.leadership.is_sure(bench.loop.time())
+    assert not harness.leadership.can_skip_quorum_check(harness.loop.time())
 
 
-@on_a_loop
-async def test_who_asked_another_to_lead_asks_a_quorum_every_time() -> None:
+@run_in_new_loop
+async def test_leader_transfer_forces_quorum_check_every_time() -> None:
     """The other may lead already, and who did so not have heard."""
-    bench = Bench()
-    bench.raft.handing_over = True
+    harness = MembershipHarness()
+    harness.raft.is_transferring_leadership = True
     for _ in range(2):
-        assert not bench.leadership.is_sure(bench.loop.time())
-        assert await bench.leadership.is_confirmed()
-    bench.raft.handing_over = False  # another term
-    assert bench.leadership.is_sure(bench.loop.time())
+        assert not harness.leadership.can_skip_quorum_check(harness.loop.time())
+        assert await harness.leadership.ensure_leadership()
+    harness.raft.is_transferring_leadership = False  # another term
+    assert harness.leadership.can_skip_quorum_check(harness.loop.time())
 
 
-@on_a_loop
-async def test_waiting_for_a_leader() -> None:
-    bench = Bench([member(ME), member(TWO)])
-    bench.led_by(MemberID(0))
-    task = asyncio.ensure_future(bench.leadership.leader(bench.loop.time() + 10))
+@run_in_new_loop
+async def test_wait_for_leader_returns_once_leader_is_in_member_list() -> None:
+    harness = MembershipHarness([make_member(LOCAL_ID), make_member(SECOND_ID)])
+    harness.set_leader(MemberID(0))
+    task = asyncio.ensure_future(harness.leadership.wait_for_leader(harness.loop.time() + 10))
     await asyncio.sleep(0)
-    bench.led_by(MemberID(9))  # whom the list does not have yet
+    harness.set_leader(MemberID(9))  # whom the list does not have yet
     await asyncio.sleep(0)
     assert not task.done()
-    bench.led_by(TWO)
-    assert (await task).id == TWO
+    harness.set_leader(SECOND_ID)
+    assert (await task).id == SECOND_ID
 
 
-@on_a_loop
-async def test_catching_up() -> None:
-    bench = Bench()
-    assert bench.catch_up.is_done()
-    await bench.catch_up.until_done()
-    bench.raft.committed = Index(5)
-    tasks = [asyncio.ensure_future(bench.catch_up.until_done())]
+@run_in_new_loop
+async def test_apply_waiters_wake_when_their_commit_index_is_applied() -> None:
+    harness = MembershipHarness()
+    assert harness.apply_waiter.is_caught_up()
+    await harness.apply_waiter.wait_until_caught_up()
+    harness.raft.committed = Index(5)
+    tasks = [asyncio.ensure_future(harness.apply_waiter.wait_until_caught_up())]
     await asyncio.sleep(0)
-    bench.raft.committed = Index(9)
-    tasks.append(asyncio.ensure_future(bench.catch_up.until_done()))
+    harness.raft.committed = Index(9)
+    tasks.append(asyncio.ensure_future(harness.apply_waiter.wait_until_caught_up()))
     await asyncio.sleep(0)
-    assert bench.catch_up._waiters
-    bench.apply_to(5)
+    assert harness.apply_waiter._waiters
+    harness.set_applied_index(5)
     await tasks[0]
     assert not tasks[1].done()
-    assert bench.catch_up._waiters
-    bench.apply_to(9)
+    assert harness.apply_waiter._waiters
+    harness.set_applied_index(9)
     await tasks[1]
-    assert not bench.catch_up._waiters
+    assert not harness.apply_waiter._waiters

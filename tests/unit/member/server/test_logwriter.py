@@ -13,196 +13,200 @@ import pytest
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.raft.types import HardState
 from kvorum.member.server.disk import logwriter
-from kvorum.member.server.disk.logwriter import LOOP_BYTES
-from kvorum.member.wal.errors import WALError, WriteFailed
-from kvorum.member.wal.log import DiskTimes
-from tests.unit.member.server.logwriter_kit import Bench, make_writes_quick
+from kvorum.member.server.disk.logwriter import MAX_INLINE_BYTES
+from kvorum.member.wal.errors import WALError, WALWriteError
+from kvorum.member.wal.log import WriteSyncDurations
+from tests.unit.member.server.logwriter_kit import WALWriterHarness, fake_fast_write_clock
 
 pytestmark = pytest.mark.interpreted_only  # the clock is replaced
 
-EIO = OSError(errno.EIO, os.strerror(errno.EIO))
+IO_ERROR = OSError(errno.EIO, os.strerror(errno.EIO))
 
 
 @pytest.fixture
-def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bench]:
-    make_writes_quick(monkeypatch)
-    made = Bench(tmp_path)
-    yield made
-    made.writer.close()
-    made.wal.close()
+def harness(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[WALWriterHarness]:
+    fake_fast_write_clock(monkeypatch)
+    writer_harness = WALWriterHarness(tmp_path)
+    yield writer_harness
+    writer_harness.writer.close()
+    writer_harness.wal.close()
 
 
 # The way by the kernel
 
 
-def test_a_batch_is_written_here_and_synced_by_the_kernel(bench: Bench) -> None:
-    bench.write(100)
-    assert b"x" * 100 in bench.on_disk()
-    assert bench.kernel.busy
-    assert os.fstat(bench.kernel.fd).st_ino in {p.stat().st_ino for p in bench.folder.iterdir()}
-    assert (bench.results, list(bench.thread.waiting)) == ([], [])
-    bench.kernel.finish()
-    (times,) = bench.results
-    assert isinstance(times, DiskTimes)
+def test_batch_is_written_inline_and_synced_by_aio(harness: WALWriterHarness) -> None:
+    harness.write_entry(100)
+    assert b"x" * 100 in harness.read_segment_bytes()
+    assert harness.kernel.busy
+    assert os.fstat(harness.kernel.fd).st_ino in {
+        p.stat().st_ino for p in harness.directory.iterdir()
+    }
+    assert (harness.results, list(harness.thread.pending_jobs)) == ([], [])
+    harness.kernel.complete_sync()
+    (times,) = harness.results
+    assert isinstance(times, WriteSyncDurations)
     assert times.write > 0
     assert times.sync > 0
 
 
-def test_what_comes_meanwhile_is_one_write_and_one_sync(bench: Bench) -> None:
+def test_batches_queued_during_sync_are_merged(harness: WALWriterHarness) -> None:
     for _ in range(4):
-        bench.write()
-    assert (bench.kernel.syncs, len(bench.results)) == (1, 0)
-    bench.kernel.finish()
-    assert (bench.kernel.syncs, len(bench.results)) == (2, 1)
-    bench.kernel.finish()
-    assert bench.kernel.syncs == 2
+        harness.write_entry()
+    assert (harness.kernel.sync_count, len(harness.results)) == (1, 0)
+    harness.kernel.complete_sync()
+    assert (harness.kernel.sync_count, len(harness.results)) == (2, 1)
+    harness.kernel.complete_sync()
+    assert harness.kernel.sync_count == 2
     # One write has one pair of times, which goes with the last that was in it.
-    assert [type(result) for result in bench.results] == [
-        DiskTimes,
+    assert [type(result) for result in harness.results] == [
+        WriteSyncDurations,
         type(None),
         type(None),
-        DiskTimes,
+        WriteSyncDurations,
     ]
-    assert bench.read_back() == [1, 2, 3, 4]
+    assert harness.close_and_read_indexes() == [1, 2, 3, 4]
 
 
-def test_what_waits_and_is_large_together_goes_by_the_thread(bench: Bench) -> None:
+def test_large_merged_write_uses_thread(harness: WALWriterHarness) -> None:
     for _ in range(4):
-        bench.write(LOOP_BYTES // 2)
-    bench.kernel.finish()
-    assert not bench.kernel.busy
-    bench.thread.run()
-    assert len(bench.results) == 4
-    assert bench.read_back() == [1, 2, 3, 4]
+        harness.write_entry(MAX_INLINE_BYTES // 2)
+    harness.kernel.complete_sync()
+    assert not harness.kernel.busy
+    harness.thread.run_next_job()
+    assert len(harness.results) == 4
+    assert harness.close_and_read_indexes() == [1, 2, 3, 4]
 
 
-def test_one_write_has_a_bound(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(logwriter, "MERGED_BYTES", 2500)
+def test_merged_write_size_is_limited(
+    harness: WALWriterHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(logwriter, "MAX_MERGED_BYTES", 2500)
     for size in (10, 1000, 1000, 1000, 5000, 10):
-        bench.write(size)
-    told = []
-    while bench.kernel.busy:
-        bench.kernel.finish()
-        told.append(len(bench.results))
-    assert told == [1, 3, 4, 5, 6]
-    assert bench.read_back() == [1, 2, 3, 4, 5, 6]
+        harness.write_entry(size)
+    result_counts = []
+    while harness.kernel.busy:
+        harness.kernel.complete_sync()
+        result_counts.append(len(harness.results))
+    assert result_counts == [1, 3, 4, 5, 6]
+    assert harness.close_and_read_indexes() == [1, 2, 3, 4, 5, 6]
 
 
-def test_a_commit_index_goes_with_what_is_synced(bench: Bench) -> None:
-    bench.write()
-    bench.write()
-    state = bench.wal.encode(HardState(Term(1), MemberID(1), Index(1)), [])
-    bench.writer.write(state, bench.results.append)
-    bench.kernel.finish()
-    assert bench.kernel.busy
-    bench.kernel.finish()
-    assert len(bench.results) == 3
+def test_commit_index_update_is_merged_with_next_sync(harness: WALWriterHarness) -> None:
+    harness.write_entry()
+    harness.write_entry()
+    state = harness.wal.encode(HardState(Term(1), MemberID(1), Index(1)), [])
+    harness.writer.write(state, harness.results.append)
+    harness.kernel.complete_sync()
+    assert harness.kernel.busy
+    harness.kernel.complete_sync()
+    assert len(harness.results) == 3
 
 
-def test_the_next_sync_begins_before_the_answer_is_worked_on(bench: Bench) -> None:
+def test_next_sync_starts_before_callback_runs(harness: WALWriterHarness) -> None:
     busy: list[bool] = []
-    bench.writer.write(bench.batch(), lambda result: busy.append(bench.kernel.busy))
-    bench.write()
-    bench.kernel.finish()
+    harness.writer.write(harness.encode_batch(), lambda result: busy.append(harness.kernel.busy))
+    harness.write_entry()
+    harness.kernel.complete_sync()
     assert busy == [True]
 
 
 # The way by the thread
 
 
-def test_other_work_waits_for_a_sync_and_writes_wait_for_it(bench: Bench) -> None:
+def test_submitted_jobs_are_serialized_with_writes(harness: WALWriterHarness) -> None:
     """A snapshot's record, say: two syncs of one file at a time could hide an error."""
-    bench.write()
-    bench.write()
-    batch = bench.batch()
-    bench.writer.submit(lambda: bench.wal.write(batch), bench.results.append)
-    bench.write()
-    bench.write()
-    assert not bench.thread.waiting
-    bench.kernel.finish()
-    assert bench.kernel.busy  # the second, and no more: the work's batch comes next
-    bench.kernel.finish()
-    assert (bench.kernel.busy, len(bench.thread.waiting)) == (False, 1)
-    bench.write()
-    bench.thread.run()
-    assert (bench.kernel.busy, len(bench.results)) == (True, 3)
-    bench.kernel.finish()
-    assert len(bench.results) == 6
-    assert bench.read_back() == [1, 2, 3, 4, 5, 6]
+    harness.write_entry()
+    harness.write_entry()
+    batch = harness.encode_batch()
+    harness.writer.submit(lambda: harness.wal.write(batch), harness.results.append)
+    harness.write_entry()
+    harness.write_entry()
+    assert not harness.thread.pending_jobs
+    harness.kernel.complete_sync()
+    assert harness.kernel.busy  # the second, and no more: the work's batch comes next
+    harness.kernel.complete_sync()
+    assert (harness.kernel.busy, len(harness.thread.pending_jobs)) == (False, 1)
+    harness.write_entry()
+    harness.thread.run_next_job()
+    assert (harness.kernel.busy, len(harness.results)) == (True, 3)
+    harness.kernel.complete_sync()
+    assert len(harness.results) == 6
+    assert harness.close_and_read_indexes() == [1, 2, 3, 4, 5, 6]
 
 
-@pytest.mark.usefixtures("bench")  # for its clock
-def test_a_cut_is_the_threads(tmp_path: Path) -> None:
-    bench = Bench(tmp_path / "small", segment_size=4096)
+@pytest.mark.usefixtures("harness")  # for its clock
+def test_segment_cut_uses_thread(tmp_path: Path) -> None:
+    harness = WALWriterHarness(tmp_path / "small", segment_size=4096)
     for _ in range(5):
-        bench.write(1000)
-        if bench.thread.waiting:
-            bench.thread.run()
+        harness.write_entry(1000)
+        if harness.thread.pending_jobs:
+            harness.thread.run_next_job()
         else:
-            bench.kernel.finish()
-    assert all(isinstance(result, DiskTimes) for result in bench.results)
-    assert bench.kernel.syncs == 4
-    assert len(list(bench.folder.glob("*.wal"))) == 2
-    assert bench.read_back() == [1, 2, 3, 4, 5]
+            harness.kernel.complete_sync()
+    assert all(isinstance(result, WriteSyncDurations) for result in harness.results)
+    assert harness.kernel.sync_count == 4
+    assert len(list(harness.directory.glob("*.wal"))) == 2
+    assert harness.close_and_read_indexes() == [1, 2, 3, 4, 5]
 
 
-def test_a_large_batch_is_the_threads(bench: Bench) -> None:
-    bench.write(LOOP_BYTES)
-    assert not bench.kernel.busy
-    bench.thread.run()
-    assert isinstance(bench.results[0], DiskTimes)
+def test_large_batch_uses_thread(harness: WALWriterHarness) -> None:
+    harness.write_entry(MAX_INLINE_BYTES)
+    assert not harness.kernel.busy
+    harness.thread.run_next_job()
+    assert isinstance(harness.results[0], WriteSyncDurations)
 
 
-def test_a_slow_write_sends_the_next_to_the_thread(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+def test_write_after_slow_write_uses_thread(
+    harness: WALWriterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The system's memory is full of what waits for the disk: writes block."""
     slow = True
     pwrite = os.pwrite
 
-    def blocking(*args: Any) -> int:
-        bench.wal._write_seconds += 0.5 if slow else 0.0
+    def slow_pwrite(*args: Any) -> int:
+        harness.wal._write_seconds += 0.5 if slow else 0.0
         return pwrite(*args)
 
-    monkeypatch.setattr(os, "pwrite", blocking)
-    bench.write()
-    bench.kernel.finish()
+    monkeypatch.setattr(os, "pwrite", slow_pwrite)
+    harness.write_entry()
+    harness.kernel.complete_sync()
     slow = False
-    bench.write()
-    assert not bench.kernel.busy
-    bench.thread.run()
-    bench.write()  # it is over
-    assert bench.kernel.busy
-    bench.kernel.finish()
+    harness.write_entry()
+    assert not harness.kernel.busy
+    harness.thread.run_next_job()
+    harness.write_entry()  # it is over
+    assert harness.kernel.busy
+    harness.kernel.complete_sync()
 
 
-def test_while_the_processors_are_crowded_the_thread_does_all(bench: Bench) -> None:
-    bench.write()
-    bench.writer.crowd(True)
-    bench.write()
-    bench.kernel.finish()
-    bench.write()
-    bench.write()
-    assert (bench.kernel.syncs, len(bench.thread.waiting)) == (1, 1)
-    bench.thread.run()
-    assert (bench.kernel.syncs, len(bench.thread.waiting)) == (1, 1)
-    bench.writer.crowd(False)
-    bench.write()  # behind the others
-    bench.thread.run()
-    assert (bench.kernel.syncs, len(bench.results)) == (2, 4)
-    bench.kernel.finish()
-    assert bench.read_back() == [1, 2, 3, 4, 5]
+def test_all_writes_use_thread_under_cpu_contention(harness: WALWriterHarness) -> None:
+    harness.write_entry()
+    harness.writer.set_cpu_saturated(True)
+    harness.write_entry()
+    harness.kernel.complete_sync()
+    harness.write_entry()
+    harness.write_entry()
+    assert (harness.kernel.sync_count, len(harness.thread.pending_jobs)) == (1, 1)
+    harness.thread.run_next_job()
+    assert (harness.kernel.sync_count, len(harness.thread.pending_jobs)) == (1, 1)
+    harness.writer.set_cpu_saturated(False)
+    harness.write_entry()  # behind the others
+    harness.thread.run_next_job()
+    assert (harness.kernel.sync_count, len(harness.results)) == (2, 4)
+    harness.kernel.complete_sync()
+    assert harness.close_and_read_indexes() == [1, 2, 3, 4, 5]
 
 
-def test_without_a_kernel_the_thread_does_all(tmp_path: Path) -> None:
-    bench = Bench(tmp_path, kernel=False)
+def test_all_writes_use_thread_without_aio(tmp_path: Path) -> None:
+    harness = WALWriterHarness(tmp_path, kernel=False)
     for _ in range(3):
-        bench.write()
-    bench.thread.run()
-    assert (len(bench.results), len(bench.thread.waiting)) == (1, 1)
-    bench.thread.run()
-    assert (len(bench.results), len(bench.thread.waiting)) == (3, 0)
-    assert bench.read_back() == [1, 2, 3]
+        harness.write_entry()
+    harness.thread.run_next_job()
+    assert (len(harness.results), len(harness.thread.pending_jobs)) == (1, 1)
+    harness.thread.run_next_job()
+    assert (len(harness.results), len(harness.thread.pending_jobs)) == (3, 0)
+    assert harness.close_and_read_indexes() == [1, 2, 3]
 
 
 # The way on the loop
@@ -211,100 +215,100 @@ def test_without_a_kernel_the_thread_does_all(tmp_path: Path) -> None:
 # Failures
 
 
-def check_failed(bench: Bench, *words: str) -> None:
+def assert_wal_failed(harness: WALWriterHarness, *fragments: str) -> None:
     """One failure, told as one, and a log that takes nothing more."""
-    assert len(bench.results) == 1
-    (failure,) = bench.results
-    assert isinstance(failure, WriteFailed)
-    assert all(word in str(failure) for word in words), failure
-    assert bench.wal.failed is failure
+    assert len(harness.results) == 1
+    (failure,) = harness.results
+    assert isinstance(failure, WALWriteError)
+    assert all(fragment in str(failure) for fragment in fragments), failure
+    assert harness.wal.write_error is failure
     with pytest.raises(WALError):
-        bench.batch()
+        harness.encode_batch()
 
 
-def test_a_failed_sync_is_the_end_of_the_log(bench: Bench) -> None:
-    bench.write()
-    bench.kernel.finish(EIO)
-    check_failed(bench, "Input/output error", ".wal")
+def test_sync_error_fails_wal_permanently(harness: WALWriterHarness) -> None:
+    harness.write_entry()
+    harness.kernel.complete_sync(IO_ERROR)
+    assert_wal_failed(harness, "Input/output error", ".wal")
 
 
-def test_what_waits_behind_a_failed_sync_fails(bench: Bench) -> None:
-    bench.write()
-    bench.write()
-    bench.kernel.finish(EIO)
-    bench.loop.turn()
-    assert bench.kernel.syncs == 1
-    assert len(bench.results) == 2
-    assert set(bench.results) == {bench.wal.failed}
+def test_writes_queued_behind_failed_sync_fail(harness: WALWriterHarness) -> None:
+    harness.write_entry()
+    harness.write_entry()
+    harness.kernel.complete_sync(IO_ERROR)
+    harness.loop.run_once()
+    assert harness.kernel.sync_count == 1
+    assert len(harness.results) == 2
+    assert set(harness.results) == {harness.wal.write_error}
 
 
-def test_a_failed_write_is_the_end_of_the_log(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+def test_write_error_fails_wal_permanently(
+    harness: WALWriterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def full(*args: object) -> int:
+    def raise_enospc(*args: object) -> int:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr(os, "pwrite", full)
-    bench.write()
-    assert bench.results == []  # never while it is asked for
-    bench.loop.turn()
-    check_failed(bench, "No space left")
-    assert bench.kernel.syncs == 0
+    monkeypatch.setattr(os, "pwrite", raise_enospc)
+    harness.write_entry()
+    assert harness.results == []  # never while it is asked for
+    harness.loop.run_once()
+    assert_wal_failed(harness, "No space left")
+    assert harness.kernel.sync_count == 0
 
 
-def test_a_kernel_without_room_is_asked_again_next_time(bench: Bench) -> None:
-    bench.kernel.refusal = BlockingIOError(errno.EAGAIN, "no room")
-    bench.write()
-    bench.write()  # behind the thread
-    bench.thread.run()
-    bench.thread.run()
-    assert [type(result) for result in bench.results] == [DiskTimes] * 2
-    assert bench.results[0].write > 0
-    assert bench.results[0].sync > 0
-    bench.kernel.refusal = None
-    bench.write()
-    assert bench.kernel.busy
-    bench.kernel.finish()
-    assert bench.read_back() == [1, 2, 3]
+def test_aio_is_retried_after_eagain(harness: WALWriterHarness) -> None:
+    harness.kernel.start_error = BlockingIOError(errno.EAGAIN, "no room")
+    harness.write_entry()
+    harness.write_entry()  # behind the thread
+    harness.thread.run_next_job()
+    harness.thread.run_next_job()
+    assert [type(result) for result in harness.results] == [WriteSyncDurations] * 2
+    assert harness.results[0].write > 0
+    assert harness.results[0].sync > 0
+    harness.kernel.start_error = None
+    harness.write_entry()
+    assert harness.kernel.busy
+    harness.kernel.complete_sync()
+    assert harness.close_and_read_indexes() == [1, 2, 3]
 
 
-def test_a_kernel_that_refuses_is_not_asked_again(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+def test_aio_is_disabled_after_permanent_error(
+    harness: WALWriterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reasons: list[Exception] = []
-    monkeypatch.setattr(logwriter, "log_unavailable", reasons.append)
-    bench.kernel.refusal = OSError(errno.EINVAL, "not here")
+    monkeypatch.setattr(logwriter, "log_aio_unavailable", reasons.append)
+    harness.kernel.start_error = OSError(errno.EINVAL, "not here")
     for _ in range(2):
-        bench.write()
-        bench.thread.run()
-    assert reasons == [bench.kernel.refusal]
-    assert bench.kernel.closed == 1
-    assert bench.read_back() == [1, 2]
+        harness.write_entry()
+        harness.thread.run_next_job()
+    assert reasons == [harness.kernel.start_error]
+    assert harness.kernel.close_count == 1
+    assert harness.close_and_read_indexes() == [1, 2]
 
 
-def test_a_sync_that_fails_in_the_kernels_place_is_the_end_too(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+def test_fallback_sync_error_fails_wal_permanently(
+    harness: WALWriterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def broken(fd: int) -> None:
-        raise EIO
+    def fail_sync(fd: int) -> None:
+        raise IO_ERROR
 
-    monkeypatch.setattr(logwriter, "sync_data", broken)
-    bench.kernel.refusal = BlockingIOError(errno.EAGAIN, "no room")
-    bench.write()
-    bench.thread.run()
-    check_failed(bench, "Input/output error")
+    monkeypatch.setattr(logwriter, "sync_data", fail_sync)
+    harness.kernel.start_error = BlockingIOError(errno.EAGAIN, "no room")
+    harness.write_entry()
+    harness.thread.run_next_job()
+    assert_wal_failed(harness, "Input/output error")
 
 
 # The end
 
 
-def test_closing_finishes_what_was_asked_for(bench: Bench) -> None:
+def test_close_finishes_pending_writes(harness: WALWriterHarness) -> None:
     for _ in range(3):
-        bench.write()
-    bench.writer.close()
-    assert bench.kernel.syncs == 1
-    assert (bench.kernel.closed, bench.thread.closed) == (1, 1)
-    assert len(bench.results) == 3
-    bench.writer.close()  # once more does no harm
-    assert bench.kernel.closed == 1
-    assert bench.read_back() == [1, 2, 3]
+        harness.write_entry()
+    harness.writer.close()
+    assert harness.kernel.sync_count == 1
+    assert (harness.kernel.close_count, harness.thread.close_count) == (1, 1)
+    assert len(harness.results) == 3
+    harness.writer.close()  # once more does no harm
+    assert harness.kernel.close_count == 1
+    assert harness.close_and_read_indexes() == [1, 2, 3]

@@ -13,113 +13,113 @@ from typing import Any
 
 import pytest
 
-from kvorum.member.server.disk.logwriter import LOOP_BYTES
-from kvorum.member.wal.log import DiskTimes
-from tests.harness.seeds import for_seeds
-from tests.unit.member.server.logwriter_kit import Bench, make_writes_quick
+from kvorum.member.server.disk.logwriter import MAX_INLINE_BYTES
+from kvorum.member.wal.log import WriteSyncDurations
+from tests.harness.seeds import parametrize_seeds
+from tests.unit.member.server.logwriter_kit import WALWriterHarness, fake_fast_write_clock
 
-STEPS = 120
-SIZES = (10, 10, 10, 1000, LOOP_BYTES + 1)
-NO_ROOM = BlockingIOError(errno.EAGAIN, "no room")
-NEVER = OSError(errno.EINVAL, "not this file")
+STEP_COUNT = 120
+ENTRY_SIZES = (10, 10, 10, 1000, MAX_INLINE_BYTES + 1)
+TRANSIENT_AIO_ERROR = BlockingIOError(errno.EAGAIN, "no room")
+PERMANENT_AIO_ERROR = OSError(errno.EINVAL, "not this file")
 
 
-class Story:
+class RandomWriteScenario:
     """Random writes, other work, and ends of either. Answers lead to more of it, now and then."""
 
-    def __init__(self, folder: Path, seed: int) -> None:
+    def __init__(self, directory: Path, seed: int) -> None:
         self.random = Random(seed)
-        self.bench = Bench(folder, segment_size=64 * 1024)
-        self.asked = 0
-        self.told: list[int] = []
-        self.batches = 0
+        self.harness = WALWriterHarness(directory, segment_size=64 * 1024)
+        self.submitted = 0
+        self.completed: list[int] = []
+        self.batch_count = 0
 
-    def act(self) -> None:
-        bench, dice = self.bench, self.random.random()
-        if dice < 0.45:
-            self.ask()
-        elif dice < 0.7:
-            if bench.kernel.busy:
-                bench.kernel.finish()
-        elif dice < 0.95:
-            if bench.thread.waiting:
-                bench.thread.run()
+    def take_random_step(self) -> None:
+        harness, roll = self.harness, self.random.random()
+        if roll < 0.45:
+            self.submit_random_job()
+        elif roll < 0.7:
+            if harness.kernel.busy:
+                harness.kernel.complete_sync()
+        elif roll < 0.95:
+            if harness.thread.pending_jobs:
+                harness.thread.run_next_job()
         else:
-            bench.kernel.refusal = self.random.choice([None, None, NO_ROOM])
-        bench.loop.turn()
+            harness.kernel.start_error = self.random.choice([None, None, TRANSIENT_AIO_ERROR])
+        harness.loop.run_once()
 
-    def ask(self) -> None:
-        self.asked += 1
-        number = self.asked
+    def submit_random_job(self) -> None:
+        self.submitted += 1
+        number = self.submitted
         if self.random.random() < 0.1:
-            self.bench.writer.submit(lambda: None, lambda _: self.tell(number, None))
+            self.harness.writer.submit(lambda: None, lambda _: self.on_complete(number, None))
             return
-        self.batches += 1
-        batch = self.bench.batch(self.random.choice(SIZES))
-        self.bench.writer.write(batch, lambda result: self.tell(number, result))
+        self.batch_count += 1
+        batch = self.harness.encode_batch(self.random.choice(ENTRY_SIZES))
+        self.harness.writer.write(batch, lambda result: self.on_complete(number, result))
 
-    def tell(self, number: int, result: Any) -> None:
-        assert result is None or isinstance(result, DiskTimes), result
-        self.told.append(number)
+    def on_complete(self, number: int, result: Any) -> None:
+        assert result is None or isinstance(result, WriteSyncDurations), result
+        self.completed.append(number)
         if self.random.random() < 0.3:
-            self.ask()
+            self.submit_random_job()
 
 
-@for_seeds(12)
-def test_each_is_told_of_once_and_in_order(tmp_path: Path, seed: int) -> None:
-    story = Story(tmp_path, seed)
-    for _ in range(STEPS):
-        story.act()
-        assert story.told == list(range(1, len(story.told) + 1))
+@parametrize_seeds(12)
+def test_callbacks_run_once_and_in_order(tmp_path: Path, seed: int) -> None:
+    scenario = RandomWriteScenario(tmp_path, seed)
+    for _ in range(STEP_COUNT):
+        scenario.take_random_step()
+        assert scenario.completed == list(range(1, len(scenario.completed) + 1))
     if seed % 3 == 0:
-        story.bench.kernel.refusal = NEVER
+        scenario.harness.kernel.start_error = PERMANENT_AIO_ERROR
     for _ in range(1000):  # to the end: what is answered may ask for more
-        if len(story.told) == story.asked:
+        if len(scenario.completed) == scenario.submitted:
             break
-        story.bench.kernel.refusal = None if seed % 3 else NEVER
-        _finish_one(story.bench)
-    assert story.told == list(range(1, story.asked + 1))
-    assert story.bench.read_back() == list(range(1, story.batches + 1))
+        scenario.harness.kernel.start_error = None if seed % 3 else PERMANENT_AIO_ERROR
+        _complete_next_job(scenario.harness)
+    assert scenario.completed == list(range(1, scenario.submitted + 1))
+    assert scenario.harness.close_and_read_indexes() == list(range(1, scenario.batch_count + 1))
 
 
-def _finish_one(bench: Bench) -> None:
-    if bench.kernel.busy:
-        bench.kernel.finish()
-    elif bench.thread.waiting:
-        bench.thread.run()
-    bench.loop.turn()
+def _complete_next_job(harness: WALWriterHarness) -> None:
+    if harness.kernel.busy:
+        harness.kernel.complete_sync()
+    elif harness.thread.pending_jobs:
+        harness.thread.run_next_job()
+    harness.loop.run_once()
 
 
-def test_several_that_wait_are_told_in_order(
+def test_callbacks_of_merged_writes_run_in_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    make_writes_quick(monkeypatch)
-    bench = Bench(tmp_path)
-    told: list[int] = []
+    fake_fast_write_clock(monkeypatch)
+    harness = WALWriterHarness(tmp_path)
+    completed: list[int] = []
 
-    def tell(number: int) -> Callable[[Any], None]:
-        return lambda _: told.append(number)
+    def make_callback(number: int) -> Callable[[Any], None]:
+        return lambda _: completed.append(number)
 
     for number in range(4):
-        bench.writer.write(bench.batch(), tell(number))
-    bench.kernel.finish()
-    assert told == [0]
-    bench.kernel.finish()
-    assert told == [0, 1, 2, 3]
-    assert bench.read_back() == [1, 2, 3, 4]
+        harness.writer.write(harness.encode_batch(), make_callback(number))
+    harness.kernel.complete_sync()
+    assert completed == [0]
+    harness.kernel.complete_sync()
+    assert completed == [0, 1, 2, 3]
+    assert harness.close_and_read_indexes() == [1, 2, 3, 4]
 
 
-def test_what_cannot_be_begun_for_whatever_reason_is_told(
+def test_unexpected_error_starting_sync_reaches_callback(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The loop would only log it, and the member would go on with a hole in its log."""
-    make_writes_quick(monkeypatch)
-    bench = Bench(tmp_path)
-    bench.write()
-    bench.write()
-    bench.kernel.refusal = bug = ZeroDivisionError("a bug")  # type: ignore[assignment]
-    bench.kernel.finish()
-    assert bench.results == [bug]
-    bench.kernel.refusal = None
-    bench.writer.close()
-    bench.wal.close()
+    fake_fast_write_clock(monkeypatch)
+    harness = WALWriterHarness(tmp_path)
+    harness.write_entry()
+    harness.write_entry()
+    harness.kernel.start_error = bug = ZeroDivisionError("a bug")  # type: ignore[assignment]
+    harness.kernel.complete_sync()
+    assert harness.results == [bug]
+    harness.kernel.start_error = None
+    harness.writer.close()
+    harness.wal.close()

@@ -13,18 +13,23 @@ from kvorum.common import errors
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import ANONYMOUS, LeaseID, MemberID
 from kvorum.member.backend import Backend
-from kvorum.member.mvcc.reading import Moment
+from kvorum.member.mvcc.reading import StoreSnapshot
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.kv import longreads, ranges
-from kvorum.member.server.kv.header import HeaderWriter
-from kvorum.member.server.kv.longreads import LongReads
-from kvorum.member.server.kv.ranges import Walk, execute_range, is_long, walk
-from tests.harness.compacting import carried_out
+from kvorum.member.server.kv.header import ResponseHeaderEncoder
+from kvorum.member.server.kv.longreads import ChunkedReadScheduler
+from kvorum.member.server.kv.ranges import (
+    ReadSteps,
+    execute_range,
+    execute_range_in_steps,
+    is_large_range,
+)
+from tests.harness.compacting import run_compaction
 
 pytestmark = pytest.mark.interpreted_only  # with bounds of its own
 
 NO_LEASE = LeaseID(0)
-KEYS = 40
+KEY_COUNT = 40
 
 
 class FakeCall:
@@ -51,64 +56,68 @@ class FakeCall:
         self.ended.set()
 
 
-class Site:
+class ChunkedReadHarness:
     """A store with keys that were put twice, and long reads of it, three keys at a time."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.loop = asyncio.get_running_loop()
-        self.store = Store(Backend(folder / "kvorum.mdb", loop=self.loop))
-        for number in range(2 * KEYS):
-            self.store.put(b"%03d" % (number % KEYS), b"%d" % number, NO_LEASE)
-        self.header = HeaderWriter(1, MemberID(2))
-        self.reads = LongReads(self.store, self.header, self.loop)
+        self.store = Store(Backend(directory / "kvorum.mdb", loop=self.loop))
+        for number in range(2 * KEY_COUNT):
+            self.store.put(b"%03d" % (number % KEY_COUNT), b"%d" % number, NO_LEASE)
+        self.header = ResponseHeaderEncoder(1, MemberID(2))
+        self.reads = ChunkedReadScheduler(self.store, self.header, self.loop)
 
-    def expected(self, request: pb.RangeRequest) -> bytes:
+    def compute_expected_response(self, request: pb.RangeRequest) -> bytes:
         body, revision = execute_range(self.store, request)
-        return self.header.field(revision) + body
+        return self.header.encode(revision) + body
 
-    def ask(self, request: pb.RangeRequest, call: FakeCall) -> None:
+    def submit_read(self, request: pb.RangeRequest, call: FakeCall) -> None:
         store = self.store
 
-        def begin(moment: Moment) -> Walk:
-            moment = store.moment(request.revision) if request.revision else moment
-            return walk(moment, request, store.backend.load_revisions, store.largest)
+        def start_read_steps(snapshot: StoreSnapshot) -> ReadSteps:
+            snapshot = store.snapshot(request.revision) if request.revision else snapshot
+            return execute_range_in_steps(
+                snapshot, request, store.backend.get_revisions_uncached, store.max_record_size
+            )
 
-        self.reads.answer(call, begin)
+        self.reads.submit_read(call, start_read_steps)
 
-    async def begin(self, request: pb.RangeRequest) -> FakeCall:
+    async def start_partial_read(self, request: pb.RangeRequest) -> FakeCall:
         """A read that has looked at a part of the keys."""
         call = FakeCall()
-        self.ask(request, call)
+        self.submit_read(request, call)
         for _ in range(4):
             await asyncio.sleep(0)
-        assert self.store.reads
+        assert self.store.active_reads
         assert not call.done
         return call
 
-    def overwrite(self) -> None:
+    def modify_keys(self) -> None:
         """Change, delete and add keys."""
-        for number in range(KEYS):
+        for number in range(KEY_COUNT):
             self.store.put(b"%03d" % number, b"changed", NO_LEASE)
-        write = self.store.write()
+        write = self.store.begin_write()
         write.delete_range(b"01", b"03")
         write.put(b"0055", b"new", NO_LEASE)
         write.end()
 
 
-def on_a_site(story: Callable[[Site], Awaitable[None]], folder: Path) -> None:
-    async def run() -> None:
-        site = Site(folder)
-        await story(site)
-        assert not site.store.reads
-        site.store.backend.close()
+def run_scenario(
+    scenario: Callable[[ChunkedReadHarness], Awaitable[None]], directory: Path
+) -> None:
+    async def main() -> None:
+        harness = ChunkedReadHarness(directory)
+        await scenario(harness)
+        assert not harness.store.active_reads
+        harness.store.backend.close()
 
-    asyncio.run(run())
+    asyncio.run(main())
 
 
 @pytest.fixture(autouse=True)
-def small(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ranges, "MANY", 3)
-    monkeypatch.setattr(longreads, "SLICE_SECONDS", 0.0)
+def small_chunk_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ranges, "KEYS_PER_STEP", 3)
+    monkeypatch.setattr(longreads, "TIME_SLICE_SECONDS", 0.0)
 
 
 @pytest.mark.parametrize(
@@ -123,85 +132,87 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
         {"min_create_revision": 20, "sort_target": pb.RangeRequest.MOD},
     ],
 )
-def test_a_long_read_sees_one_revision(tmp_path: Path, fields: dict[str, Any]) -> None:
+def test_chunked_read_sees_single_revision(tmp_path: Path, fields: dict[str, Any]) -> None:
     """Though keys are changed, deleted and compacted while it goes on."""
 
-    async def story(site: Site) -> None:
+    async def scenario(harness: ChunkedReadHarness) -> None:
         request = pb.RangeRequest(key=b"0", range_end=b"\0", **fields)
-        assert is_long(site.store, request)
-        expected = site.expected(request)
-        call = await site.begin(request)
-        site.overwrite()
-        compaction = site.store.compact(site.store.rev)
-        await asyncio.gather(call.ended.wait(), carried_out(compaction, sleep=0))
+        assert is_large_range(harness.store, request)
+        expected = harness.compute_expected_response(request)
+        call = await harness.start_partial_read(request)
+        harness.modify_keys()
+        compaction = harness.store.compact(harness.store.rev)
+        await asyncio.gather(call.ended.wait(), run_compaction(compaction, sleep=0))
         assert call.message == expected
-        assert compaction.deleted > KEYS
+        assert compaction.deleted > KEY_COUNT
 
-    on_a_site(story, tmp_path)
+    run_scenario(scenario, tmp_path)
 
 
-def test_a_compaction_waits_for_no_later_read(tmp_path: Path) -> None:
-    async def story(site: Site) -> None:
-        compaction = site.store.compact(site.store.rev)
+def test_compaction_does_not_wait_for_later_reads(tmp_path: Path) -> None:
+    async def scenario(harness: ChunkedReadHarness) -> None:
+        compaction = harness.store.compact(harness.store.rev)
         request = pb.RangeRequest(key=b"0", range_end=b"\0")
-        expected = site.expected(request)
-        call = await site.begin(request)
-        await compaction.run_index()
-        while not compaction.delete_step():
+        expected = harness.compute_expected_response(request)
+        call = await harness.start_partial_read(request)
+        await compaction.find_superseded()
+        while not compaction.delete_batch():
             pass
-        site.store.reads.add(call)  # a read without an end
-        await carried_out(compaction, sleep=0)
-        site.store.reads.remove(call)
+        harness.store.active_reads.add(call)  # a read without an end
+        await run_compaction(compaction, sleep=0)
+        harness.store.active_reads.remove(call)
         await call.ended.wait()
         assert call.message == expected
 
-    on_a_site(story, tmp_path)
+    run_scenario(scenario, tmp_path)
 
 
-def test_a_read_begins_again_when_the_store_is_replaced(tmp_path: Path) -> None:
-    async def story(site: Site) -> None:
+def test_read_restarts_when_store_is_restored(tmp_path: Path) -> None:
+    async def scenario(harness: ChunkedReadHarness) -> None:
         request = pb.RangeRequest(key=b"0", range_end=b"\0")
-        call = await site.begin(request)
-        site.overwrite()
-        site.store.restore()
-        expected = site.expected(request)
+        call = await harness.start_partial_read(request)
+        harness.modify_keys()
+        harness.store.restore()
+        expected = harness.compute_expected_response(request)
         await call.ended.wait()
         assert call.message == expected
 
-    on_a_site(story, tmp_path)
+    run_scenario(scenario, tmp_path)
 
 
-def test_a_revision_that_is_not_there(tmp_path: Path) -> None:
-    async def story(site: Site) -> None:
+def test_read_at_future_revision_fails(tmp_path: Path) -> None:
+    async def scenario(harness: ChunkedReadHarness) -> None:
         call = FakeCall()
-        site.ask(pb.RangeRequest(key=b"0", range_end=b"\0", revision=site.store.rev + 1), call)
+        harness.submit_read(
+            pb.RangeRequest(key=b"0", range_end=b"\0", revision=harness.store.rev + 1), call
+        )
         await call.ended.wait()
         assert call.error == errors.FutureRev.message
 
-    on_a_site(story, tmp_path)
+    run_scenario(scenario, tmp_path)
 
 
-def test_clients_take_turns(tmp_path: Path) -> None:
+def test_clients_are_scheduled_fairly(tmp_path: Path) -> None:
     """However many answers one of them wants."""
 
-    async def story(site: Site) -> None:
+    async def scenario(harness: ChunkedReadHarness) -> None:
         request = pb.RangeRequest(key=b"0", range_end=b"\0")
         greedy, modest = object(), object()
-        first = [FakeCall(greedy) for _ in range(20)]
-        for call in first:
-            site.ask(request, call)
-        last = FakeCall(modest)
-        site.ask(request, last)
-        await last.ended.wait()
-        assert sum(call.done for call in first) <= 2
-        await asyncio.gather(*(call.ended.wait() for call in first))
-        assert {call.message for call in first} == {last.message}
+        greedy_calls = [FakeCall(greedy) for _ in range(20)]
+        for call in greedy_calls:
+            harness.submit_read(request, call)
+        modest_call = FakeCall(modest)
+        harness.submit_read(request, modest_call)
+        await modest_call.ended.wait()
+        assert sum(call.done for call in greedy_calls) <= 2
+        await asyncio.gather(*(call.ended.wait() for call in greedy_calls))
+        assert {call.message for call in greedy_calls} == {modest_call.message}
 
-    on_a_site(story, tmp_path)
+    run_scenario(scenario, tmp_path)
 
 
-def test_what_is_quick_is_not_cut_up(tmp_path: Path) -> None:
-    async def story(site: Site) -> None:
+def test_small_reads_are_not_chunked(tmp_path: Path) -> None:
+    async def scenario(harness: ChunkedReadHarness) -> None:
         for fields in (
             {"key": b"0"},
             {"key": b"000", "range_end": b"003"},
@@ -209,24 +220,24 @@ def test_what_is_quick_is_not_cut_up(tmp_path: Path) -> None:
             {"key": b"0", "range_end": b"\0", "limit": 1, "sort_order": 2},
             {"key": b"0", "range_end": b"\0", "count_only": True},
         ):
-            assert not is_long(site.store, pb.RangeRequest(**fields)), fields  # type: ignore[arg-type]
+            assert not is_large_range(harness.store, pb.RangeRequest(**fields)), fields  # type: ignore[arg-type]
 
-    on_a_site(story, tmp_path)
+    run_scenario(scenario, tmp_path)
 
 
-def test_an_answer_that_nobody_could_take_is_refused_before_it_is_complete(
+def test_oversized_response_is_rejected_early(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(longreads, "MAX_SIZE", 100)
+    monkeypatch.setattr(longreads, "MAX_RESPONSE_BYTES", 100)
 
-    async def story(site: Site) -> None:
+    async def scenario(harness: ChunkedReadHarness) -> None:
         call = FakeCall()
-        site.ask(pb.RangeRequest(key=b"0", range_end=b"9"), call)
+        harness.submit_read(pb.RangeRequest(key=b"0", range_end=b"9"), call)
         await call.ended.wait()
         assert "larger than max" in call.error
-        few = FakeCall()
-        site.ask(pb.RangeRequest(key=b"0", range_end=b"9", limit=1), few)
-        await few.ended.wait()
-        assert few.message
+        limited_call = FakeCall()
+        harness.submit_read(pb.RangeRequest(key=b"0", range_end=b"9", limit=1), limited_call)
+        await limited_call.ended.wait()
+        assert limited_call.message
 
-    on_a_site(story, tmp_path)
+    run_scenario(scenario, tmp_path)

@@ -17,49 +17,55 @@ from kvorum.member.server.cluster.members import (
     members_to_json,
 )
 from tests.unit.member.server.members_kit import (
-    ME,
-    THREE,
-    TWO,
-    Asked,
-    Bench,
-    Reply,
-    member,
-    on_a_loop,
-    url_of,
+    LOCAL_ID,
+    SECOND_ID,
+    THIRD_ID,
+    FakeResponse,
+    MembershipHarness,
+    RecordedRequest,
+    make_member,
+    make_peer_url,
+    run_in_new_loop,
 )
 
-NEW = ["http://127.0.0.1:9"]
+NEW_PEER_URLS = ["http://127.0.0.1:9"]
 
 
-async def carried_out(bench: Bench, working: Awaitable[Any]) -> tuple[ConfChange, Any]:
+async def complete_conf_change(
+    harness: MembershipHarness, operation: Awaitable[Any]
+) -> tuple[ConfChange, Any]:
     """The change that was proposed, and what came of it when it was applied."""
-    task = asyncio.ensure_future(working)
-    change, caller = await bench.change()
+    task = asyncio.ensure_future(operation)
+    change, caller = await harness.wait_for_conf_change()
     caller.reply(b"")
     return change, await task
 
 
-@on_a_loop
-async def test_a_learner_is_added() -> None:
-    bench = Bench()
-    change, (added, _) = await carried_out(bench, bench.members.add(NEW, learner=True))
+@run_in_new_loop
+async def test_learner_is_added() -> None:
+    harness = MembershipHarness()
+    change, (added, _) = await complete_conf_change(
+        harness, harness.members.add(NEW_PEER_URLS, learner=True)
+    )
     assert (change.type, added.is_learner) == (ConfChangeType.ADD_LEARNER_NODE, True)
 
 
-@on_a_loop
-async def test_what_the_log_refuses_is_told() -> None:
-    bench = Bench()
-    task = asyncio.ensure_future(bench.members.remove(THREE))
-    _, caller = await bench.change()
+@run_in_new_loop
+async def test_rejection_at_apply_time_is_raised() -> None:
+    harness = MembershipHarness()
+    task = asyncio.ensure_future(harness.members.remove(THIRD_ID))
+    _, caller = await harness.wait_for_conf_change()
     caller.fail(errors.MemberNotFound.code, errors.MemberNotFound.message)
     with pytest.raises(errors.MemberNotFound):
         await task
 
 
-async def refusal(bench: Bench, working: Awaitable[Any]) -> type[EtcdError] | None:
+async def get_rejection(
+    harness: MembershipHarness, operation: Awaitable[Any]
+) -> type[EtcdError] | None:
     """How a change is refused; None if it gets into the log."""
-    task = asyncio.ensure_future(working)
-    proposed = asyncio.ensure_future(bench.change())
+    task = asyncio.ensure_future(operation)
+    proposed = asyncio.ensure_future(harness.wait_for_conf_change())
     await asyncio.wait([task, proposed], return_when=asyncio.FIRST_COMPLETED)
     if not task.done():
         task.cancel()
@@ -70,158 +76,196 @@ async def refusal(bench: Bench, working: Awaitable[Any]) -> type[EtcdError] | No
     return type(error)
 
 
-@on_a_loop
-async def test_a_member_can_be_removed_and_added_again_within_a_second() -> None:
-    bench = Bench()
-    _, (first, _) = await carried_out(bench, bench.members.add(NEW, learner=True))
-    bench.cluster.removed.add(first.id)
-    task = asyncio.ensure_future(bench.members.add(NEW, learner=True))
-    _, caller = await bench.change()
+@run_in_new_loop
+async def test_member_can_be_removed_and_readded_within_a_second() -> None:
+    harness = MembershipHarness()
+    _, (first, _) = await complete_conf_change(
+        harness, harness.members.add(NEW_PEER_URLS, learner=True)
+    )
+    harness.cluster.removed.add(first.id)
+    task = asyncio.ensure_future(harness.members.add(NEW_PEER_URLS, learner=True))
+    _, caller = await harness.wait_for_conf_change()
     caller.fail(errors.MemberNotFound.code, errors.MemberNotFound.message)
-    _, caller = await bench.change()
+    _, caller = await harness.wait_for_conf_change()
     caller.reply(b"")
     second, _ = await task
     assert second.id != first.id
 
 
-@on_a_loop
-async def test_a_learner_may_always_be_removed() -> None:
-    bench = Bench([member(ME), member(TWO, started=False), member(THREE, learner=True)])
-    assert await refusal(bench, bench.members.remove(THREE)) is None
+@run_in_new_loop
+async def test_learner_can_always_be_removed() -> None:
+    harness = MembershipHarness(
+        [
+            make_member(LOCAL_ID),
+            make_member(SECOND_ID, started=False),
+            make_member(THIRD_ID, learner=True),
+        ]
+    )
+    assert await get_rejection(harness, harness.members.remove(THIRD_ID)) is None
 
 
-@on_a_loop
-async def test_without_the_strict_check_everything_goes() -> None:
-    bench = Bench([member(ME), member(TWO, started=False)], strict=False)
-    assert await refusal(bench, bench.members.add(NEW, learner=False)) is None
-    assert await refusal(bench, bench.members.remove(ME)) is None
+@run_in_new_loop
+async def test_unsafe_changes_are_allowed_without_strict_reconfig_check() -> None:
+    harness = MembershipHarness(
+        [make_member(LOCAL_ID), make_member(SECOND_ID, started=False)], strict=False
+    )
+    assert await get_rejection(harness, harness.members.add(NEW_PEER_URLS, learner=False)) is None
+    assert await get_rejection(harness, harness.members.remove(LOCAL_ID)) is None
 
 
 # Promotion
 
 
-def with_learner(*, match: int = 90, leader_match: int = 100, **settings: Any) -> Bench:
-    bench = Bench([member(ME), member(TWO, learner=True)], **settings)
-    bench.raft.match = {ME: leader_match, TWO: match}
-    bench.connect(TWO)
-    return bench
+def make_leader_with_learner(
+    *, match: int = 90, leader_match: int = 100, **settings: Any
+) -> MembershipHarness:
+    harness = MembershipHarness(
+        [make_member(LOCAL_ID), make_member(SECOND_ID, learner=True)], **settings
+    )
+    harness.raft.match = {LOCAL_ID: leader_match, SECOND_ID: match}
+    harness.mark_connected(SECOND_ID)
+    return harness
 
 
-@on_a_loop
-async def test_a_learner_that_has_caught_up_is_promoted() -> None:
-    bench = with_learner(match=90)
-    change, members = await carried_out(bench, bench.members.promote(TWO))
-    assert change == changes.promoting(TWO)
-    assert members == bench.cluster.sorted()
-    assert bench.metrics.promote_successes.value == 1
+@run_in_new_loop
+async def test_caught_up_learner_is_promoted() -> None:
+    harness = make_leader_with_learner(match=90)
+    change, members = await complete_conf_change(harness, harness.members.promote(SECOND_ID))
+    assert change == changes.make_promote_change(SECOND_ID)
+    assert members == harness.cluster.sorted_members()
+    assert harness.metrics.promote_successes.value == 1
 
 
 @pytest.mark.parametrize(
     ("target", "match", "error", "reason"),
     [
-        (TWO, 89, errors.LearnerNotReady, errors.LearnerNotReady.message),
-        (TWO, 0, errors.LearnerNotReady, errors.LearnerNotReady.message),
-        (THREE, 0, errors.MemberNotFound, "membership: ID not found"),
+        (SECOND_ID, 89, errors.LearnerNotReady, errors.LearnerNotReady.message),
+        (SECOND_ID, 0, errors.LearnerNotReady, errors.LearnerNotReady.message),
+        (THIRD_ID, 0, errors.MemberNotFound, "membership: ID not found"),
     ],
 )
-@on_a_loop
-async def test_what_may_not_be_promoted(
+@run_in_new_loop
+async def test_lagging_or_unknown_learner_is_not_promoted(
     target: MemberID, match: int, error: type[EtcdError], reason: str
 ) -> None:
-    bench = with_learner(match=match)
-    assert await refusal(bench, bench.members.promote(target)) is error
-    assert bench.metrics.promote_failures.with_labels(reason).value == 1
-    assert bench.http.asked == []
+    harness = make_leader_with_learner(match=match)
+    assert await get_rejection(harness, harness.members.promote(target)) is error
+    assert harness.metrics.promote_failures.with_labels(reason).value == 1
+    assert harness.http.requests == []
 
 
 @pytest.mark.parametrize("state", ["silent", "probed"])
-@on_a_loop
-async def test_a_learner_that_takes_no_part_now_is_not_promoted(state: str) -> None:
+@run_in_new_loop
+async def test_inactive_learner_is_not_promoted(state: str) -> None:
     """It is down, or refuses what the leader sends since it has lost its log."""
-    bench = with_learner()
-    getattr(bench.raft, state).add(TWO)
-    assert await refusal(bench, bench.members.promote(TWO)) is errors.LearnerNotReady
-
-
-def follower(*, timeout: float = 5.0) -> Bench:
-    bench = Bench([member(ME), member(TWO), member(THREE, learner=True)], timeout=timeout)
-    bench.led_by(TWO)
-    return bench
-
-
-@on_a_loop
-async def test_a_follower_has_the_leader_promote() -> None:
-    bench = follower()
-    members = [member(TWO), member(THREE)]
-    bench.http.answer = lambda asked: Reply(200, members_to_json(members))
-    assert await bench.members.promote(THREE, token="secret") == members
-    asked = Asked(
-        "POST", url_of(TWO), f"/members/promote/{THREE}", {"Authorization": "secret"}, b""
+    harness = make_leader_with_learner()
+    getattr(harness.raft, state).add(SECOND_ID)
+    assert (
+        await get_rejection(harness, harness.members.promote(SECOND_ID)) is errors.LearnerNotReady
     )
-    assert bench.http.asked == [asked]
-    assert bench.metrics.promote_successes.value == 0
+
+
+def make_follower(*, timeout: float = 5.0) -> MembershipHarness:
+    harness = MembershipHarness(
+        [make_member(LOCAL_ID), make_member(SECOND_ID), make_member(THIRD_ID, learner=True)],
+        timeout=timeout,
+    )
+    harness.set_leader(SECOND_ID)
+    return harness
+
+
+@run_in_new_loop
+async def test_follower_forwards_promotion_to_leader() -> None:
+    harness = make_follower()
+    members = [make_member(SECOND_ID), make_member(THIRD_ID)]
+    harness.http.handler = lambda request: FakeResponse(200, members_to_json(members))
+    assert await harness.members.promote(THIRD_ID, token="secret") == members
+    expected = RecordedRequest(
+        "POST",
+        make_peer_url(SECOND_ID),
+        f"/members/promote/{THIRD_ID}",
+        {"Authorization": "secret"},
+        b"",
+    )
+    assert harness.http.requests == [expected]
+    assert harness.metrics.promote_successes.value == 0
 
 
 @pytest.mark.parametrize(
-    ("reply", "error"),
+    ("response", "error"),
     [
-        (Reply(404, b"membership: ID not found\n"), errors.MemberNotFound),
-        (Reply(412, errors.LearnerNotReady.message.encode()), errors.LearnerNotReady),
-        (Reply(412, b"membership: can only promote a learner member"), errors.MemberNotLearner),
+        (FakeResponse(404, b"membership: ID not found\n"), errors.MemberNotFound),
+        (FakeResponse(412, errors.LearnerNotReady.message.encode()), errors.LearnerNotReady),
+        (
+            FakeResponse(412, b"membership: can only promote a learner member"),
+            errors.MemberNotLearner,
+        ),
     ],
 )
-@on_a_loop
-async def test_what_the_leader_refuses(reply: Reply, error: type[EtcdError]) -> None:
-    bench = follower()
-    bench.http.answer = lambda asked: reply
+@run_in_new_loop
+async def test_promotion_rejected_by_leader_is_not_retried(
+    response: FakeResponse, error: type[EtcdError]
+) -> None:
+    harness = make_follower()
+    harness.http.handler = lambda request: response
     with pytest.raises(error):
-        await bench.members.promote(THREE)
-    assert len(bench.http.asked) == 1
+        await harness.members.promote(THIRD_ID)
+    assert len(harness.http.requests) == 1
 
 
 @pytest.mark.parametrize(
-    "reply",
-    [Reply(500, b"{}"), Reply(412, b"other"), Reply(200, b"x"), Reply(200, b"{}"), OSError()],
+    "response",
+    [
+        FakeResponse(500, b"{}"),
+        FakeResponse(412, b"other"),
+        FakeResponse(200, b"x"),
+        FakeResponse(200, b"{}"),
+        OSError(),
+    ],
 )
-@on_a_loop
-async def test_what_says_nothing_is_tried_again(reply: Reply | OSError) -> None:
-    bench = follower()
-    replies: list[Reply | Exception] = [reply, Reply(200, b"[]")]
-    bench.http.answer = lambda asked: replies.pop(0)
-    assert await bench.members.promote(THREE) == []
+@run_in_new_loop
+async def test_promotion_is_retried_after_inconclusive_response(
+    response: FakeResponse | OSError,
+) -> None:
+    harness = make_follower()
+    responses: list[FakeResponse | Exception] = [response, FakeResponse(200, b"[]")]
+    harness.http.handler = lambda request: responses.pop(0)
+    assert await harness.members.promote(THIRD_ID) == []
 
 
 # The leader
 
 
-@on_a_loop
-async def test_the_leader_is_moved() -> None:
-    bench = Bench([member(ME), member(TWO)])
-    task = asyncio.ensure_future(bench.members.move_leader(TWO))
+@run_in_new_loop
+async def test_move_leader_waits_for_new_leader() -> None:
+    harness = MembershipHarness([make_member(LOCAL_ID), make_member(SECOND_ID)])
+    task = asyncio.ensure_future(harness.members.move_leader(SECOND_ID))
     await asyncio.sleep(0)
-    assert bench.raft.transfers == [TWO]
-    bench.led_by(MemberID(0))
+    assert harness.raft.transfers == [SECOND_ID]
+    harness.set_leader(MemberID(0))
     await asyncio.sleep(0)
     assert not task.done()
-    bench.led_by(TWO)
+    harness.set_leader(SECOND_ID)
     await task
 
 
 @pytest.mark.parametrize(
     ("leader", "target", "error"),
     [
-        (TWO, TWO, errors.NotLeader),
-        (MemberID(0), TWO, errors.NotLeader),
-        (ME, THREE, errors.BadLeaderTransferee),
-        (ME, MemberID(9), errors.BadLeaderTransferee),
+        (SECOND_ID, SECOND_ID, errors.NotLeader),
+        (MemberID(0), SECOND_ID, errors.NotLeader),
+        (LOCAL_ID, THIRD_ID, errors.BadLeaderTransferee),
+        (LOCAL_ID, MemberID(9), errors.BadLeaderTransferee),
     ],
 )
-@on_a_loop
-async def test_who_cannot_be_made_the_leader(
+@run_in_new_loop
+async def test_move_leader_requires_leader_and_voting_transferee(
     leader: MemberID, target: MemberID, error: type[EtcdError]
 ) -> None:
-    bench = Bench([member(ME), member(TWO), member(THREE, learner=True)])
-    bench.led_by(leader)
+    harness = MembershipHarness(
+        [make_member(LOCAL_ID), make_member(SECOND_ID), make_member(THIRD_ID, learner=True)]
+    )
+    harness.set_leader(leader)
     with pytest.raises(error):
-        await bench.members.move_leader(target)
-    assert bench.raft.transfers == []
+        await harness.members.move_leader(target)
+    assert harness.raft.transfers == []

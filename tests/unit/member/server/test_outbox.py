@@ -7,12 +7,17 @@ import pytest
 
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.raft.types import Entry, Message, MsgType
-from kvorum.member.server.consensus.outbox import ASKED_SECONDS, NEWS_SECONDS, Outbox, condense
+from kvorum.member.server.consensus.outbox import (
+    COMMIT_UPDATE_DELAY_SECONDS,
+    NO_DELAY_WINDOW_SECONDS,
+    Outbox,
+    drop_redundant_messages,
+)
 
-A, B = MemberID(1), MemberID(2)
+PEER_A, PEER_B = MemberID(1), MemberID(2)
 
 
-def app(to: MemberID, index: int, entries: int = 0, **fields: Any) -> Message:
+def make_append(to: MemberID, index: int, entries: int = 0, **fields: Any) -> Message:
     return Message(
         MsgType.APP,
         to,
@@ -23,97 +28,129 @@ def app(to: MemberID, index: int, entries: int = 0, **fields: Any) -> Message:
     )
 
 
-def resp(to: MemberID, index: int, **fields: Any) -> Message:
+def make_append_response(to: MemberID, index: int, **fields: Any) -> Message:
     return Message(MsgType.APP_RESP, to, term=Term(3), index=Index(index), **fields)
 
 
-def beat(to: MemberID, context: bytes = b"") -> Message:
+def make_heartbeat(to: MemberID, context: bytes = b"") -> Message:
     return Message(MsgType.HEARTBEAT, to, term=Term(3), context=context)
 
 
-def test_one_for_each_stays_as_it_is() -> None:
-    messages = [app(A, 5), app(B, 5)]
-    assert condense(messages) == messages
+def test_messages_to_different_peers_are_not_merged() -> None:
+    messages = [make_append(PEER_A, 5), make_append(PEER_B, 5)]
+    assert drop_redundant_messages(messages) == messages
 
 
-def test_a_commit_index_goes_with_the_entries_after_it() -> None:
-    first, second = app(A, 5, commit=Index(4)), app(A, 5, entries=2, commit=Index(5))
-    other = app(B, 5)
-    assert condense([first, other, second]) == [other, second]
+def test_commit_update_is_merged_into_next_append() -> None:
+    first, second = (
+        make_append(PEER_A, 5, commit=Index(4)),
+        make_append(PEER_A, 5, entries=2, commit=Index(5)),
+    )
+    other = make_append(PEER_B, 5)
+    assert drop_redundant_messages([first, other, second]) == [other, second]
 
 
-def test_entries_are_never_left_out() -> None:
-    messages = [app(A, 5, entries=1), app(A, 6, entries=1), app(A, 7)]
-    assert condense(messages) == messages
+def test_appends_with_entries_are_never_dropped() -> None:
+    messages = [
+        make_append(PEER_A, 5, entries=1),
+        make_append(PEER_A, 6, entries=1),
+        make_append(PEER_A, 7),
+    ]
+    assert drop_redundant_messages(messages) == messages
 
 
-def test_a_probe_further_back_replaces_nothing() -> None:
-    messages = [app(A, 5), app(A, 3)]
-    assert condense(messages) == messages
+def test_probe_at_lower_index_does_not_replace_append() -> None:
+    messages = [make_append(PEER_A, 5), make_append(PEER_A, 3)]
+    assert drop_redundant_messages(messages) == messages
 
 
-def test_what_was_said_in_another_term_stands() -> None:
-    messages = [app(A, 5, term=Term(2)), app(A, 5)]
-    assert condense(messages) == messages
+def test_messages_from_different_terms_are_not_merged() -> None:
+    messages = [make_append(PEER_A, 5, term=Term(2)), make_append(PEER_A, 5)]
+    assert drop_redundant_messages(messages) == messages
 
 
-def test_the_last_acknowledgement_stands_for_those_before() -> None:
-    assert condense([resp(A, 5), resp(A, 6), resp(A, 9)]) == [resp(A, 9)]
+def test_last_ack_supersedes_earlier_acks() -> None:
+    assert drop_redundant_messages(
+        [
+            make_append_response(PEER_A, 5),
+            make_append_response(PEER_A, 6),
+            make_append_response(PEER_A, 9),
+        ]
+    ) == [make_append_response(PEER_A, 9)]
 
 
-def test_a_rejection_asks_for_something() -> None:
-    messages = [resp(A, 5, reject=True), resp(A, 6)]
-    assert condense(messages) == messages
-    messages = [resp(A, 6), resp(A, 5, reject=True)]
-    assert condense(messages) == messages
+def test_rejections_are_not_merged_with_acks() -> None:
+    messages = [make_append_response(PEER_A, 5, reject=True), make_append_response(PEER_A, 6)]
+    assert drop_redundant_messages(messages) == messages
+    messages = [make_append_response(PEER_A, 6), make_append_response(PEER_A, 5, reject=True)]
+    assert drop_redundant_messages(messages) == messages
 
 
-def test_the_last_heartbeat_confirms_all_reads() -> None:
-    messages = [beat(A, b"1"), beat(B, b"1"), beat(A, b"2"), beat(B, b"2")]
-    assert condense(messages) == [beat(A, b"2"), beat(B, b"2")]
+def test_last_heartbeat_supersedes_earlier_heartbeats() -> None:
+    messages = [
+        make_heartbeat(PEER_A, b"1"),
+        make_heartbeat(PEER_B, b"1"),
+        make_heartbeat(PEER_A, b"2"),
+        make_heartbeat(PEER_B, b"2"),
+    ]
+    assert drop_redundant_messages(messages) == [
+        make_heartbeat(PEER_A, b"2"),
+        make_heartbeat(PEER_B, b"2"),
+    ]
 
 
-def test_all_else_goes_out_in_order() -> None:
-    vote = Message(MsgType.VOTE_RESP, A, term=Term(3))
-    messages = [vote, resp(A, 3), vote, beat(A), resp(A, 4)]
-    assert condense(messages) == [vote, vote, beat(A), resp(A, 4)]
+def test_other_messages_keep_their_order() -> None:
+    vote = Message(MsgType.VOTE_RESP, PEER_A, term=Term(3))
+    messages = [
+        vote,
+        make_append_response(PEER_A, 3),
+        vote,
+        make_heartbeat(PEER_A),
+        make_append_response(PEER_A, 4),
+    ]
+    assert drop_redundant_messages(messages) == [
+        vote,
+        vote,
+        make_heartbeat(PEER_A),
+        make_append_response(PEER_A, 4),
+    ]
 
 
-class Timer:
+class FakeTimerLoop:
     """A loop with one timer."""
 
     def __init__(self) -> None:
         self.now = 100.0
-        self.due: tuple[float, Callable[[], None]] | None = None
+        self.timer: tuple[float, Callable[[], None]] | None = None
 
     def time(self) -> float:
         return self.now
 
-    def call_at(self, when: float, callback: Callable[[], None]) -> Timer:
-        assert self.due is None, "one timer is enough"
-        self.due = (when, callback)
+    def call_at(self, when: float, callback: Callable[[], None]) -> FakeTimerLoop:
+        assert self.timer is None, "one timer is enough"
+        self.timer = (when, callback)
         return self
 
-    def call_later(self, delay: float, callback: Callable[[], None]) -> Timer:
+    def call_later(self, delay: float, callback: Callable[[], None]) -> FakeTimerLoop:
         return self.call_at(self.now + delay, callback)
 
     def cancel(self) -> None:
-        self.due = None
+        self.timer = None
 
     def advance(self, seconds: float) -> None:
         end = self.now + seconds
-        while self.due is not None and self.due[0] <= end:
-            (self.now, callback), self.due = self.due, None
+        while self.timer is not None and self.timer[0] <= end:
+            (self.now, callback), self.timer = self.timer, None
             callback()
         self.now = end
 
 
-class Sender:
+class OutboxHarness:
     """An outbox, and what left it."""
 
     def __init__(self) -> None:
         self.sent: list[Message] = []
-        self.loop = Timer()
+        self.loop = FakeTimerLoop()
         self.outbox = Outbox(self.sent.extend, self.loop)  # type: ignore[arg-type]
 
     def send(self, *messages: Message) -> list[Message]:
@@ -122,7 +159,7 @@ class Sender:
         self.outbox.send(messages)
         return list(self.sent)
 
-    def wait(self, seconds: float) -> list[Message]:
+    def advance_time(self, seconds: float) -> list[Message]:
         """What leaves meanwhile."""
         del self.sent[:]
         self.loop.advance(seconds)
@@ -130,65 +167,83 @@ class Sender:
 
 
 @pytest.fixture
-def sender() -> Iterator[Sender]:
-    sender = Sender()
-    yield sender
-    sender.outbox.stop()
-    assert sender.loop.due is None
+def harness() -> Iterator[OutboxHarness]:
+    harness = OutboxHarness()
+    yield harness
+    harness.outbox.stop()
+    assert harness.loop.timer is None
 
 
-def news(to: MemberID, index: int) -> Message:
-    return app(to, index, commit=Index(index))
+def make_commit_update(to: MemberID, index: int) -> Message:
+    return make_append(to, index, commit=Index(index))
 
 
-def test_the_next_entries_bring_the_commit_index(sender: Sender) -> None:
-    first, second = news(A, 5), news(B, 5)
-    entries = app(A, 5, entries=1, commit=Index(5))
-    assert sender.send(first, second) == []
-    assert sender.send(entries) == [entries]
-    assert sender.wait(1.0) == [second]
+def test_next_append_replaces_deferred_commit_update(harness: OutboxHarness) -> None:
+    first, second = make_commit_update(PEER_A, 5), make_commit_update(PEER_B, 5)
+    entries = make_append(PEER_A, 5, entries=1, commit=Index(5))
+    assert harness.send(first, second) == []
+    assert harness.send(entries) == [entries]
+    assert harness.advance_time(1.0) == [second]
 
 
-def test_a_commit_index_waits_but_a_moment(sender: Sender) -> None:
-    sender.send(news(A, 5))
-    assert sender.wait(NEWS_SECONDS / 2) == []
-    sender.send(last := news(A, 6), other := news(B, 6))
-    assert sender.wait(NEWS_SECONDS / 2) == [last]  # newer, and no later for that
-    assert sender.wait(NEWS_SECONDS / 2) == [other]
+def test_commit_update_is_deferred_only_briefly(harness: OutboxHarness) -> None:
+    harness.send(make_commit_update(PEER_A, 5))
+    assert harness.advance_time(COMMIT_UPDATE_DELAY_SECONDS / 2) == []
+    harness.send(last := make_commit_update(PEER_A, 6), other := make_commit_update(PEER_B, 6))
+    assert harness.advance_time(COMMIT_UPDATE_DELAY_SECONDS / 2) == [
+        last
+    ]  # newer, and no later for that
+    assert harness.advance_time(COMMIT_UPDATE_DELAY_SECONDS / 2) == [other]
 
 
-def test_who_has_a_client_that_waits_is_told_at_once(sender: Sender) -> None:
-    kept, later, last = news(A, 5), news(A, 6), news(A, 7)
-    sender.send(kept)
-    sender.outbox.asked(A)
-    assert sender.sent == [kept]
-    assert sender.send(later) == [later]
-    sender.wait(ASKED_SECONDS)
-    assert sender.send(last) == []
-    assert sender.wait(NEWS_SECONDS) == [last]
+def test_peer_with_waiting_client_gets_commit_update_immediately(harness: OutboxHarness) -> None:
+    deferred, later, last = (
+        make_commit_update(PEER_A, 5),
+        make_commit_update(PEER_A, 6),
+        make_commit_update(PEER_A, 7),
+    )
+    harness.send(deferred)
+    harness.outbox.record_forwarded_request(PEER_A)
+    assert harness.sent == [deferred]
+    assert harness.send(later) == [later]
+    harness.advance_time(NO_DELAY_WINDOW_SECONDS)
+    assert harness.send(last) == []
+    assert harness.advance_time(COMMIT_UPDATE_DELAY_SECONDS) == [last]
 
 
-def test_what_asks_for_an_answer_does_not_wait(sender: Sender) -> None:
+def test_probes_heartbeats_and_acks_are_not_deferred(harness: OutboxHarness) -> None:
     """An append without entries also finds out what a member has that lags behind."""
-    probe = app(A, 3, commit=Index(9))
-    assert sender.send(probe, beat(A), resp(B, 4)) == [probe, beat(A), resp(B, 4)]
+    probe = make_append(PEER_A, 3, commit=Index(9))
+    assert harness.send(probe, make_heartbeat(PEER_A), make_append_response(PEER_B, 4)) == [
+        probe,
+        make_heartbeat(PEER_A),
+        make_append_response(PEER_B, 4),
+    ]
 
 
-def test_entries_from_further_back_do_not_overtake(sender: Sender) -> None:
-    kept, again = news(A, 5), app(A, 3, entries=1, commit=Index(5))
-    sender.send(kept)
-    assert sender.send(again) == [kept, again]
+def test_resent_entries_do_not_overtake_deferred_commit_update(harness: OutboxHarness) -> None:
+    deferred, resent = (
+        make_commit_update(PEER_A, 5),
+        make_append(PEER_A, 3, entries=1, commit=Index(5)),
+    )
+    harness.send(deferred)
+    assert harness.send(resent) == [deferred, resent]
 
 
-def test_an_acknowledgement_is_repeated_only_after_a_heartbeat(sender: Sender) -> None:
+def test_ack_is_repeated_only_after_heartbeat(harness: OutboxHarness) -> None:
     """The first one may have been lost, and the leader then probes after each heartbeat."""
-    assert sender.send(resp(A, 5)) == [resp(A, 5)]
-    assert sender.send(resp(A, 5)) == []
-    sender.send(Message(MsgType.HEARTBEAT_RESP, A, term=Term(3)))
-    assert sender.send(resp(A, 5)) == [resp(A, 5)]
+    assert harness.send(make_append_response(PEER_A, 5)) == [make_append_response(PEER_A, 5)]
+    assert harness.send(make_append_response(PEER_A, 5)) == []
+    harness.send(Message(MsgType.HEARTBEAT_RESP, PEER_A, term=Term(3)))
+    assert harness.send(make_append_response(PEER_A, 5)) == [make_append_response(PEER_A, 5)]
 
 
-def test_a_rejection_or_another_term_is_not_a_repetition(sender: Sender) -> None:
-    later = Message(MsgType.APP_RESP, A, term=Term(4), index=Index(5))
-    for message in (resp(A, 5), resp(A, 5, reject=True), resp(A, 5, reject=True), later):
-        assert sender.send(message) == [message]
+def test_rejections_and_acks_in_new_term_are_not_deduplicated(harness: OutboxHarness) -> None:
+    later = Message(MsgType.APP_RESP, PEER_A, term=Term(4), index=Index(5))
+    for message in (
+        make_append_response(PEER_A, 5),
+        make_append_response(PEER_A, 5, reject=True),
+        make_append_response(PEER_A, 5, reject=True),
+        later,
+    ):
+        assert harness.send(message) == [message]

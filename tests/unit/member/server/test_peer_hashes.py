@@ -16,59 +16,61 @@ from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.mvcc.hash import KeyValueHash
 from kvorum.member.server.cluster import peer_hashes
 from kvorum.member.server.cluster.peer_hashes import (
-    ClusterMismatch,
-    HashRoute,
-    PeerHash,
-    PeerHashes,
+    ClusterIDMismatchError,
+    HashKVHandler,
+    PeerHashClient,
+    PeerHashResult,
 )
-from tests.harness.buckets import DictBuckets
-from tests.harness.loops import story
-from tests.unit.member.server.corruption_kit import quiet_lines
+from tests.harness.buckets import InMemoryBackend
+from tests.harness.loops import async_test
+from tests.unit.member.server.corruption_kit import read_log_messages
 
-ME, B, C = MemberID(0xA), MemberID(0xB), MemberID(0xC)
+LOCAL_ID, PEER_B, PEER_C = MemberID(0xA), MemberID(0xB), MemberID(0xC)
 
 
-def cluster_of(*members: ClusterMember) -> RaftCluster:
-    cluster = RaftCluster(0x77, ME, DictBuckets())  # type: ignore[arg-type]
-    for member in (ClusterMember(ME, ("http://me",)), *members):
+def make_cluster(*members: ClusterMember) -> RaftCluster:
+    cluster = RaftCluster(0x77, LOCAL_ID, InMemoryBackend())  # type: ignore[arg-type]
+    for member in (ClusterMember(LOCAL_ID, ("http://me",)), *members):
         cluster.add(member)
     return cluster
 
 
-class Store:
-    def __init__(self, answer: KeyValueHash | Exception) -> None:
-        self.asked: list[int] = []
-        self.answer = answer
-        self.wait: asyncio.Event | None = None
+class FakeStore:
+    def __init__(self, result: KeyValueHash | Exception) -> None:
+        self.requested_revisions: list[int] = []
+        self.result = result
+        self.gate: asyncio.Event | None = None
 
     async def hash_kv(self, rev: int = 0) -> tuple[KeyValueHash, Revision]:
-        self.asked.append(rev)
-        if self.wait is not None:
-            await self.wait.wait()
-        if isinstance(self.answer, Exception):
-            raise self.answer
-        return self.answer, Revision(9006)
+        self.requested_revisions.append(rev)
+        if self.gate is not None:
+            await self.gate.wait()
+        if isinstance(self.result, Exception):
+            raise self.result
+        return self.result, Revision(9006)
 
 
-FOUND = KeyValueHash(2757795615, -1, 9000)
+SAMPLE_HASH = KeyValueHash(2757795615, -1, 9000)
 
 
-def request(body: bytes, *, method: str = "GET", **headers: str) -> HttpRequest:
-    named = [(name.replace("_", "-"), value) for name, value in headers.items()]
-    return HttpRequest(method, "/members/hashkv", "", named, body, "1.1")
+def make_request(body: bytes, *, method: str = "GET", **headers: str) -> HttpRequest:
+    header_list = [(name.replace("_", "-"), value) for name, value in headers.items()]
+    return HttpRequest(method, "/members/hashkv", "", header_list, body, "1.1")
 
 
-def asked(route: HashRoute, what: HttpRequest) -> tuple[int, Any]:
-    response = asyncio.run(route.handle(what))
+def call_handler(handler: HashKVHandler, request: HttpRequest) -> tuple[int, Any]:
+    response = asyncio.run(handler.handle(request))
     return response.status, response.body
 
 
 # Answering
 
 
-def test_an_answer_is_etcds_byte_for_byte() -> None:
-    store = Store(FOUND)
-    response = asyncio.run(HashRoute(cluster_of(), store).handle(request(b'{"revision":9000}')))
+def test_response_matches_etcd_byte_for_byte() -> None:
+    store = FakeStore(SAMPLE_HASH)
+    response = asyncio.run(
+        HashKVHandler(make_cluster(), store).handle(make_request(b'{"revision":9000}'))
+    )
     assert (response.status, response.body) == (
         200,
         b'{"header":{"revision":9006},"hash":2757795615,"compact_revision":-1,'
@@ -78,7 +80,7 @@ def test_an_answer_is_etcds_byte_for_byte() -> None:
         "Content-Type": "application/json",
         "X-Etcd-Cluster-ID": "77",
     }
-    assert store.asked == [9000]
+    assert store.requested_revisions == [9000]
 
 
 @pytest.mark.parametrize(
@@ -95,43 +97,44 @@ def test_an_answer_is_etcds_byte_for_byte() -> None:
         b"[" * 100_000,
     ],
 )
-def test_requests_that_are_none(body: bytes) -> None:
-    store = Store(FOUND)
-    route = HashRoute(cluster_of(), store)
-    assert asked(route, request(body)) == (400, b"error unmarshalling request\n")
-    assert store.asked == []
+def test_malformed_request_is_rejected(body: bytes) -> None:
+    store = FakeStore(SAMPLE_HASH)
+    handler = HashKVHandler(make_cluster(), store)
+    assert call_handler(handler, make_request(body)) == (400, b"error unmarshalling request\n")
+    assert store.requested_revisions == []
 
 
-@story
-async def test_not_everybody_is_answered_at_once() -> None:
-    store = Store(FOUND)
-    store.wait = asyncio.Event()
-    route = HashRoute(cluster_of(), store)
+@async_test
+async def test_concurrent_hash_requests_are_limited() -> None:
+    store = FakeStore(SAMPLE_HASH)
+    store.gate = asyncio.Event()
+    handler = HashKVHandler(make_cluster(), store)
     waiting = [
-        asyncio.create_task(route.handle(request(b"{}"))) for _ in range(peer_hashes.MAX_HASHES)
+        asyncio.create_task(handler.handle(make_request(b"{}")))
+        for _ in range(peer_hashes.MAX_CONCURRENT_HASHES)
     ]
     await asyncio.sleep(0)
-    assert (await route.handle(request(b"{}"))).status == 503
-    store.wait.set()
+    assert (await handler.handle(make_request(b"{}"))).status == 503
+    store.gate.set()
     assert {(await task).status for task in waiting} == {200}
-    assert (await route.handle(request(b"{}"))).status == 200
+    assert (await handler.handle(make_request(b"{}"))).status == 200
 
 
 # Asking
 
 
-class Reply(NamedTuple):
+class FakeResponse(NamedTuple):
     status: int
     body: bytes
 
 
-Answers = dict[str, "Reply | Exception"]
+ResponsesByUrl = dict[str, "Reply | Exception"]
 
 
-class Http:
-    def __init__(self, answers: Answers) -> None:
-        self.asked: list[tuple[str, str, str, bytes, dict[str, str], float]] = []
-        self._answers = answers
+class FakeHttpClient:
+    def __init__(self, responses: ResponsesByUrl) -> None:
+        self.requests: list[tuple[str, str, str, bytes, dict[str, str], float]] = []
+        self._responses = responses
 
     async def request(
         self,
@@ -143,107 +146,113 @@ class Http:
         body: bytes = b"",
         timeout: float,  # noqa: ASYNC109
         max_body: int = 1 << 20,
-    ) -> Reply:
+    ) -> FakeResponse:
         assert max_body >= 1000
-        self.asked.append((method, url, path, body, dict(headers), timeout))
-        answer = self._answers[url]
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+        self.requests.append((method, url, path, body, dict(headers), timeout))
+        response = self._responses[url]
+        if isinstance(response, Exception):
+            raise response
+        return response
 
 
-def ask(
-    answers: Answers, *members: ClusterMember, revision: int = 0
-) -> tuple[list[PeerHash], Http]:
-    http = Http(answers)
-    peers = PeerHashes(cluster_of(*members), http, 7.0)
-    return asyncio.run(peers.ask(revision)), http
+def fetch_peer_hashes(
+    responses: ResponsesByUrl, *members: ClusterMember, revision: int = 0
+) -> tuple[list[PeerHashResult], FakeHttpClient]:
+    http = FakeHttpClient(responses)
+    peers = PeerHashClient(make_cluster(*members), http, 7.0)
+    return asyncio.run(peers.fetch_all(revision)), http
 
 
-def good(**fields: int) -> Reply:
-    return Reply(200, json.dumps({"header": {"revision": 9006}, **fields}).encode())
+def make_hash_response(**fields: int) -> FakeResponse:
+    return FakeResponse(200, json.dumps({"header": {"revision": 9006}, **fields}).encode())
 
 
 @pytest.mark.parametrize(("revision", "body"), [(0, b"{}"), (123, b'{"revision":123}')])
-def test_a_request_is_etcds(revision: int, body: bytes) -> None:
-    (found,), http = ask(
-        {"http://b": good(hash=1)}, ClusterMember(B, ("http://b",)), revision=revision
+def test_request_matches_etcd(revision: int, body: bytes) -> None:
+    (peer_hash,), http = fetch_peer_hashes(
+        {"http://b": make_hash_response(hash=1)},
+        ClusterMember(PEER_B, ("http://b",)),
+        revision=revision,
     )
     headers = {"Content-Type": "application/json", "X-Etcd-Cluster-ID": "77"}
-    assert http.asked == [("GET", "http://b", "/members/hashkv", body, headers, 7.0)]
-    assert found == PeerHash(B, ("http://b",), KeyValueHash(1, 0, 0), 9006)
+    assert http.requests == [("GET", "http://b", "/members/hashkv", body, headers, 7.0)]
+    assert peer_hash == PeerHashResult(PEER_B, ("http://b",), KeyValueHash(1, 0, 0), 9006)
 
 
-def test_all_others_are_asked() -> None:
+def test_all_peers_are_queried() -> None:
     """At the first of their URLs that answers; those without any are passed over."""
     members = (
-        ClusterMember(C, ("http://c1", "http://c2", "http://c3")),
-        ClusterMember(B, ("http://b",)),
+        ClusterMember(PEER_C, ("http://c1", "http://c2", "http://c3")),
+        ClusterMember(PEER_B, ("http://b",)),
         ClusterMember(MemberID(0xD), ()),
     )
-    answers: Answers = {
-        "http://b": good(hash=1, compact_revision=-1, hash_revision=9000),
+    responses: ResponsesByUrl = {
+        "http://b": make_hash_response(hash=1, compact_revision=-1, hash_revision=9000),
         "http://c1": OSError("refused"),
-        "http://c2": good(hash=2, compact_revision=5),
+        "http://c2": make_hash_response(hash=2, compact_revision=5),
     }
-    found, http = ask(answers, *members)
-    assert [(peer.member, peer.hash, peer.revision) for peer in found] == [
-        (B, KeyValueHash(1, -1, 9000), 9006),
-        (C, KeyValueHash(2, 5, 0), 9006),
+    results, http = fetch_peer_hashes(responses, *members)
+    assert [(peer.member, peer.hash, peer.revision) for peer in results] == [
+        (PEER_B, KeyValueHash(1, -1, 9000), 9006),
+        (PEER_C, KeyValueHash(2, 5, 0), 9006),
     ]
-    assert sorted(entry[1] for entry in http.asked) == ["http://b", "http://c1", "http://c2"]
+    assert sorted(entry[1] for entry in http.requests) == ["http://b", "http://c1", "http://c2"]
 
 
 @pytest.mark.parametrize(
-    ("answer", "kind"),
+    ("response", "error_type"),
     [
-        (Reply(400, b"mvcc: required revision has been compacted\n"), errors.Compacted),
-        (Reply(400, b"mvcc: required revision is a future revision\n"), errors.FutureRev),
-        (Reply(412, b"cluster ID mismatch\n"), ClusterMismatch),
-        (Reply(412, b"something else\n"), ValueError),
-        (Reply(500, b"mvcc: required revision has been compacted\n"), ValueError),
-        (Reply(404, b"404 page not found\n"), ValueError),
-        (Reply(200, b"no json"), ValueError),
-        (Reply(200, b"[]"), ValueError),
-        (Reply(200, b"{}"), ValueError),
-        (Reply(200, b"[" * 60_000), ValueError),
-        (Reply(200, b'{"header":{},"hash":"1"}'), ValueError),
-        (Reply(200, b'{"header":{"revision":1.5}}'), ValueError),
+        (FakeResponse(400, b"mvcc: required revision has been compacted\n"), errors.Compacted),
+        (FakeResponse(400, b"mvcc: required revision is a future revision\n"), errors.FutureRev),
+        (FakeResponse(412, b"cluster ID mismatch\n"), ClusterIDMismatchError),
+        (FakeResponse(412, b"something else\n"), ValueError),
+        (FakeResponse(500, b"mvcc: required revision has been compacted\n"), ValueError),
+        (FakeResponse(404, b"404 page not found\n"), ValueError),
+        (FakeResponse(200, b"no json"), ValueError),
+        (FakeResponse(200, b"[]"), ValueError),
+        (FakeResponse(200, b"{}"), ValueError),
+        (FakeResponse(200, b"[" * 60_000), ValueError),
+        (FakeResponse(200, b'{"header":{},"hash":"1"}'), ValueError),
+        (FakeResponse(200, b'{"header":{"revision":1.5}}'), ValueError),
         (OSError("refused"), OSError),
         (TimeoutError(), TimeoutError),
     ],
 )
-def test_what_is_no_answer(
-    answer: Reply | Exception, kind: type[Exception], capfd: pytest.CaptureFixture[str]
+def test_failed_or_malformed_response_is_reported_as_error(
+    response: FakeResponse | Exception,
+    error_type: type[Exception],
+    capfd: pytest.CaptureFixture[str],
 ) -> None:
-    (found,), _ = ask({"http://b": answer}, ClusterMember(B, ("http://b",)))
-    assert (found.hash, found.urls) == (None, ("http://b",))
-    assert isinstance(found.error, kind)
-    assert quiet_lines(capfd) == ["failed hash kv request"]
+    (peer_hash,), _ = fetch_peer_hashes(
+        {"http://b": response}, ClusterMember(PEER_B, ("http://b",))
+    )
+    assert (peer_hash.hash, peer_hash.urls) == (None, ("http://b",))
+    assert isinstance(peer_hash.error, error_type)
+    assert read_log_messages(capfd) == ["failed hash kv request"]
 
 
-def test_answers_and_requests_fit_each_other() -> None:
+def test_client_and_handler_are_compatible() -> None:
     """The one's answers are what the other takes."""
 
-    class Loop(Http):
-        def __init__(self, route: HashRoute) -> None:
+    class LoopbackHttpClient(FakeHttpClient):
+        def __init__(self, handler: HashKVHandler) -> None:
             super().__init__({})
-            self._route = route
+            self._handler = handler
 
-        async def request(self, method: str, url: str, path: str, **more: Any) -> Reply:
-            headers = {name.lower(): value for name, value in more["headers"].items()}
-            asked = HttpRequest(method, path, "", list(headers.items()), more["body"], "1.1")
-            response: HttpResponse = await self._route.handle(asked)
+        async def request(self, method: str, url: str, path: str, **kwargs: Any) -> FakeResponse:
+            headers = {name.lower(): value for name, value in kwargs["headers"].items()}
+            request = HttpRequest(method, path, "", list(headers.items()), kwargs["body"], "1.1")
+            response: HttpResponse = await self._handler.handle(request)
             assert isinstance(response.body, bytes)
-            return Reply(response.status, response.body)
+            return FakeResponse(response.status, response.body)
 
-    async def hashes(answer: KeyValueHash | Exception) -> PeerHash:
-        cluster = cluster_of(ClusterMember(B, ("http://b",)))
-        http = Loop(HashRoute(cluster, Store(answer)))
-        (found,) = await PeerHashes(cluster, http, 7.0).ask(9000)
-        return found
+    async def round_trip_hash(result: KeyValueHash | Exception) -> PeerHashResult:
+        cluster = make_cluster(ClusterMember(PEER_B, ("http://b",)))
+        http = LoopbackHttpClient(HashKVHandler(cluster, FakeStore(result)))
+        (peer_hash,) = await PeerHashClient(cluster, http, 7.0).fetch_all(9000)
+        return peer_hash
 
-    run: Callable[[Awaitable[PeerHash]], PeerHash] = asyncio.run  # type: ignore[assignment]
-    assert run(hashes(FOUND)).hash == FOUND
+    run: Callable[[Awaitable[PeerHashResult]], PeerHashResult] = asyncio.run  # type: ignore[assignment]
+    assert run(round_trip_hash(SAMPLE_HASH)).hash == SAMPLE_HASH
     for error in (errors.Compacted, errors.FutureRev):
-        assert isinstance(run(hashes(error())).error, error)
+        assert isinstance(run(round_trip_hash(error())).error, error)

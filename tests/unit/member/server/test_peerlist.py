@@ -8,83 +8,83 @@ import pytest
 
 from kvorum.common.types import MemberID
 from kvorum.member.membership import ClusterMember, RaftCluster
-from kvorum.member.membership.changes import MemberChange
-from kvorum.member.server.cluster.peerlist import PeerList
-from tests.harness.buckets import DictBuckets
-from tests.unit.member.server.members_kit import ME, THREE, TWO, member
+from kvorum.member.membership.changes import MemberChangeResult
+from kvorum.member.server.cluster.peerlist import TransportPeerUpdater
+from tests.harness.buckets import InMemoryBackend
+from tests.unit.member.server.members_kit import LOCAL_ID, SECOND_ID, THIRD_ID, make_member
 
 
-class Wire:
+class FakeTransport:
     """The transport, as far as it is used here."""
 
     def __init__(self) -> None:
         self.peers: dict[MemberID, tuple[str, ...]] = {}
 
     def add_peer(self, member: MemberID, urls: Iterable[str]) -> None:
-        assert member != ME
-        self.peers.setdefault(member, _checked(urls))
+        assert member != LOCAL_ID
+        self.peers.setdefault(member, _validate_urls(urls))
 
     def update_peer(self, member: MemberID, urls: Iterable[str]) -> None:
-        assert member != ME
-        checked = _checked(urls)
+        assert member != LOCAL_ID
+        validated = _validate_urls(urls)
         if member in self.peers:
-            self.peers[member] = checked
+            self.peers[member] = validated
 
     def remove_peer(self, member: MemberID) -> None:
-        assert member != ME
+        assert member != LOCAL_ID
         self.peers.pop(member, None)
 
 
-def _checked(urls: Iterable[str]) -> tuple[str, ...]:
-    checked = tuple(urls)
-    if not checked or any("://" not in url for url in checked):
+def _validate_urls(urls: Iterable[str]) -> tuple[str, ...]:
+    validated = tuple(urls)
+    if not validated or any("://" not in url for url in validated):
         raise ValueError("bad URLs")
-    return checked
+    return validated
 
 
-class Bench:
+class PeerUpdaterHarness:
     def __init__(self, *members: ClusterMember) -> None:
-        self.wire = Wire()
-        self.cluster = RaftCluster(7, ME, DictBuckets())
-        for one in members:
-            self.cluster.add(one)
-        self.list = PeerList(self.cluster, self.wire)  # type: ignore[arg-type]
+        self.transport = FakeTransport()
+        self.cluster = RaftCluster(7, LOCAL_ID, InMemoryBackend())
+        for member in members:
+            self.cluster.add(member)
+        self.updater = TransportPeerUpdater(self.cluster, self.transport)  # type: ignore[arg-type]
 
 
-def test_changes_are_followed() -> None:
-    bench = Bench()
-    bench.list.changed(MemberChange("add", TWO, ("http://a:1",)))
-    bench.list.changed(MemberChange("add", ME, ("http://me:1",)))
-    assert bench.wire.peers == {TWO: ("http://a:1",)}
-    bench.list.changed(MemberChange("promote", TWO))
-    bench.list.changed(MemberChange("update", TWO, ("http://b:1",)))
-    bench.list.changed(MemberChange("update", ME, ("http://b:2",)))
-    assert bench.wire.peers == {TWO: ("http://b:1",)}
-    bench.list.changed(MemberChange("remove", TWO))
-    bench.list.changed(MemberChange("remove", ME))
-    assert bench.wire.peers == {}
+def test_transport_follows_membership_changes() -> None:
+    harness = PeerUpdaterHarness()
+    harness.updater.on_member_change(MemberChangeResult("add", SECOND_ID, ("http://a:1",)))
+    harness.updater.on_member_change(MemberChangeResult("add", LOCAL_ID, ("http://me:1",)))
+    assert harness.transport.peers == {SECOND_ID: ("http://a:1",)}
+    harness.updater.on_member_change(MemberChangeResult("promote", SECOND_ID))
+    harness.updater.on_member_change(MemberChangeResult("update", SECOND_ID, ("http://b:1",)))
+    harness.updater.on_member_change(MemberChangeResult("update", LOCAL_ID, ("http://b:2",)))
+    assert harness.transport.peers == {SECOND_ID: ("http://b:1",)}
+    harness.updater.on_member_change(MemberChangeResult("remove", SECOND_ID))
+    harness.updater.on_member_change(MemberChangeResult("remove", LOCAL_ID))
+    assert harness.transport.peers == {}
 
 
-def test_a_list_that_was_replaced() -> None:
-    bench = Bench(member(ME), member(TWO))
-    bench.list.meet(bench.cluster.others())
-    bench.cluster.remove(TWO)
-    bench.cluster.add(member(THREE))
-    bench.list.restore()
-    assert set(bench.wire.peers) == {THREE}
-    bench.cluster.set_peer_urls(THREE, ["http://new:1"])
-    bench.list.restore()
-    assert bench.wire.peers == {THREE: ("http://new:1",)}
+def test_restore_syncs_transport_with_member_list() -> None:
+    harness = PeerUpdaterHarness(make_member(LOCAL_ID), make_member(SECOND_ID))
+    harness.updater.add_peers(harness.cluster.remote_members())
+    harness.cluster.remove(SECOND_ID)
+    harness.cluster.add(make_member(THIRD_ID))
+    harness.updater.reload_state()
+    assert set(harness.transport.peers) == {THIRD_ID}
+    harness.cluster.set_peer_urls(THIRD_ID, ["http://new:1"])
+    harness.updater.reload_state()
+    assert harness.transport.peers == {THIRD_ID: ("http://new:1",)}
 
 
 @pytest.mark.parametrize("urls", [(), ("nonsense",)])
-def test_urls_that_nobody_could_use(urls: tuple[str, ...]) -> None:
+def test_invalid_peer_urls_are_ignored(urls: tuple[str, ...]) -> None:
     """They come out of the log, so the member has to go on with them there."""
-    bench = Bench(member(ME), ClusterMember(TWO, urls))
-    bench.list.meet(bench.cluster.others())
-    bench.list.changed(MemberChange("add", TWO, urls))
-    bench.list.restore()
-    assert bench.wire.peers == {}
-    bench.list.changed(MemberChange("add", THREE, ("http://a:1",)))
-    bench.list.changed(MemberChange("update", THREE, urls))
-    assert bench.wire.peers == {THREE: ("http://a:1",)}
+    harness = PeerUpdaterHarness(make_member(LOCAL_ID), ClusterMember(SECOND_ID, urls))
+    harness.updater.add_peers(harness.cluster.remote_members())
+    harness.updater.on_member_change(MemberChangeResult("add", SECOND_ID, urls))
+    harness.updater.reload_state()
+    assert harness.transport.peers == {}
+    harness.updater.on_member_change(MemberChangeResult("add", THIRD_ID, ("http://a:1",)))
+    harness.updater.on_member_change(MemberChangeResult("update", THIRD_ID, urls))
+    assert harness.transport.peers == {THIRD_ID: ("http://a:1",)}

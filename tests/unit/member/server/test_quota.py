@@ -1,90 +1,98 @@
 from __future__ import annotations
 
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.server.kv.operations import take_apart
+from kvorum.member.server.kv.operations import flatten_txn
 from kvorum.member.server.kv.quota import (
-    DEFAULT_QUOTA,
-    KEY_OVERHEAD,
-    LEASE_COST,
-    Quota,
-    put_cost,
-    txn_cost,
+    DEFAULT_QUOTA_BYTES,
+    KEY_OVERHEAD_BYTES,
+    LEASE_COST_BYTES,
+    BackendQuota,
+    put_quota_cost,
+    txn_quota_cost,
 )
 
 MIB = 1024 * 1024
 
 
-class Backend:
+class FakeBackend:
     def __init__(self, size: int = 0) -> None:
-        self.now = size
-        self.uncommitted = 0
+        self.file_size = size
+        self.uncommitted_bytes = 0
 
     def size(self) -> int:
-        return self.now
+        return self.file_size
 
 
-def put(size: int) -> pb.RequestOp:
+def make_put_op(size: int) -> pb.RequestOp:
     return pb.RequestOp(request_put=pb.PutRequest(key=b"k" * size))
 
 
-def test_zero_is_the_default_and_below_it_there_is_no_limit() -> None:
-    assert Quota(Backend(), 0).limit == DEFAULT_QUOTA == 2 << 30
-    endless = Quota(Backend(1 << 60), -1)
-    assert endless.ample
-    assert endless.allows(1 << 60)
+def test_zero_quota_means_default_and_negative_means_unlimited() -> None:
+    assert BackendQuota(FakeBackend(), 0).limit == DEFAULT_QUOTA_BYTES == 2 << 30
+    unlimited = BackendQuota(FakeBackend(1 << 60), -1)
+    assert unlimited.has_headroom
+    assert unlimited.allows(1 << 60)
 
 
-def test_what_costs_nothing_is_always_let_through() -> None:
-    quota = Quota(Backend(5000), 1000)
+def test_zero_cost_request_is_always_allowed() -> None:
+    quota = BackendQuota(FakeBackend(5000), 1000)
     assert quota.allows(0)
     assert not quota.allows(1)
 
 
-def test_the_size_is_that_of_the_last_refresh() -> None:
-    backend = Backend(0)
-    quota = Quota(backend, 100 * MIB)
-    assert quota.ample
-    backend.now = 99 * MIB
+def test_backend_size_is_cached_until_refresh() -> None:
+    backend = FakeBackend(0)
+    quota = BackendQuota(backend, 100 * MIB)
+    assert quota.has_headroom
+    backend.file_size = 99 * MIB
     assert quota.allows(MIB)
-    quota.refresh()
-    assert not quota.ample
+    quota.refresh_size()
+    assert not quota.has_headroom
     assert quota.allows(MIB - 1)
     assert not quota.allows(MIB)
-    backend.now = 1
-    quota.refresh()
-    assert quota.ample
+    backend.file_size = 1
+    quota.refresh_size()
+    assert quota.has_headroom
 
 
-def test_what_is_not_committed_counts_too() -> None:
-    backend = Backend(100)
-    quota = Quota(backend, 1000)
-    backend.uncommitted = 500
+def test_uncommitted_bytes_count_toward_quota() -> None:
+    backend = FakeBackend(100)
+    quota = BackendQuota(backend, 1000)
+    backend.uncommitted_bytes = 500
     assert quota.allows(399)
     assert not quota.allows(400)
-    backend.now = 450  # its file has some of it, and the backend has not heard of that yet
+    backend.file_size = 450  # its file has some of it, and the backend has not heard of that yet
     assert quota.allows(399)
-    backend.uncommitted = 200
-    quota.refresh()
+    backend.uncommitted_bytes = 200
+    quota.refresh_size()
     assert quota.allows(349)
     assert not quota.allows(350)
 
 
-def test_costs_are_as_etcd_reckons_them() -> None:
-    assert put_cost(pb.PutRequest(key=b"abc", value=b"defg", lease=1)) == KEY_OVERHEAD + 7 == 263
-    assert LEASE_COST == 64
-    assert txn_cost(take_apart(pb.TxnRequest())) == 0
+def test_request_costs_match_etcd() -> None:
+    assert (
+        put_quota_cost(pb.PutRequest(key=b"abc", value=b"defg", lease=1))
+        == KEY_OVERHEAD_BYTES + 7
+        == 263
+    )
+    assert LEASE_COST_BYTES == 64
+    assert txn_quota_cost(flatten_txn(pb.TxnRequest())) == 0
     free = [
         pb.RequestOp(request_range=pb.RangeRequest(key=b"k")),
         pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=b"k")),
         pb.RequestOp(),
     ]
-    assert txn_cost(take_apart(pb.TxnRequest(success=free, failure=free))) == 0
+    assert txn_quota_cost(flatten_txn(pb.TxnRequest(success=free, failure=free))) == 0
 
 
-def test_a_transaction_costs_its_dearer_branch_also_inside() -> None:
-    inner = pb.TxnRequest(success=[put(1)], failure=[put(2), put(3)])
-    outer = pb.TxnRequest(success=[pb.RequestOp(request_txn=inner), put(4)], failure=[put(500)] * 2)
-    assert txn_cost(take_apart(inner)) == 2 * KEY_OVERHEAD + 5
-    assert txn_cost(take_apart(outer)) == 2 * KEY_OVERHEAD + 1000
+def test_txn_cost_is_that_of_costlier_branch_recursively() -> None:
+    inner = pb.TxnRequest(success=[make_put_op(1)], failure=[make_put_op(2), make_put_op(3)])
+    outer = pb.TxnRequest(
+        success=[pb.RequestOp(request_txn=inner), make_put_op(4)], failure=[make_put_op(500)] * 2
+    )
+    assert txn_quota_cost(flatten_txn(inner)) == 2 * KEY_OVERHEAD_BYTES + 5
+    assert txn_quota_cost(flatten_txn(outer)) == 2 * KEY_OVERHEAD_BYTES + 1000
     del outer.failure[1]
-    assert txn_cost(take_apart(outer)) == max(3 * KEY_OVERHEAD + 9, KEY_OVERHEAD + 500)
+    assert txn_quota_cost(flatten_txn(outer)) == max(
+        3 * KEY_OVERHEAD_BYTES + 9, KEY_OVERHEAD_BYTES + 500
+    )

@@ -12,102 +12,114 @@ import pytest
 
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import LeaseID
-from kvorum.member.mvcc.kv import key_of
-from kvorum.member.mvcc.reading import LARGE, Moment
+from kvorum.member.mvcc.kv import decode_key
+from kvorum.member.mvcc.reading import MAX_READ_BYTES, StoreSnapshot
 from kvorum.member.mvcc.store import Store, WriteTxn
-from kvorum.member.server.kv.ranges import Walk, execute_range, first_pairs, walk
-from tests.harness.compacting import carry_out
-from tests.unit.member.server.naive_kv import KEYS, Model, answer, any_request
-from tests.unit.member.server.server_kit import State, open_state
+from kvorum.member.server.kv.ranges import (
+    ReadSteps,
+    execute_range,
+    execute_range_in_steps,
+    read_first_kvs,
+)
+from tests.harness.compacting import run_compaction_sync
+from tests.unit.member.server.naive_kv import (
+    SAMPLE_KEYS,
+    KVModel,
+    evaluate_range,
+    generate_range_request,
+)
+from tests.unit.member.server.server_kit import StoreFixture, open_store_fixture
 
-LEASES = (LeaseID(0), LeaseID(7), LeaseID(-3))
+LEASE_IDS = (LeaseID(0), LeaseID(7), LeaseID(-3))
 
 
 @dataclass
-class World:
+class StoreWithModel:
     """A store after a few hundred changes, and the model of it; or a transaction within it."""
 
     store: Store
-    at: Callable[[int], Moment]
-    model: Model
+    snapshot_at: Callable[[int], StoreSnapshot]
+    model: KVModel
 
 
 @pytest.fixture
-def state(tmp_path: Path) -> Iterator[State]:
-    with open_state(tmp_path) as state:
+def state(tmp_path: Path) -> Iterator[StoreFixture]:
+    with open_store_fixture(tmp_path) as state:
         yield state
 
 
 @pytest.fixture(params=["store", "transaction"])
-def world(state: State, request: pytest.FixtureRequest) -> Iterator[World]:
+def modeled_store(state: StoreFixture, request: pytest.FixtureRequest) -> Iterator[StoreWithModel]:
     """The store, or a write transaction that has not ended; revisions before 40 are compacted."""
-    chance = random.Random(5)
-    model, store = Model(), state.store
-    for lease in filter(None, LEASES):
+    rng = random.Random(5)
+    model, store = KVModel(), state.store
+    for lease in filter(None, LEASE_IDS):
         state.lessor.grant(lease, 100)
     for _ in range(150):
-        change(chance, store, model)
-    model.compacted = 40
-    carry_out(store.compact(40))
+        write_random_revision(rng, store, model)
+    model.compact_revision = 40
+    run_compaction_sync(store.compact(40))
     if request.param == "store":
-        yield World(store, store.moment, model)
+        yield StoreWithModel(store, store.snapshot, model)
         return
-    write = store.write()
-    changes(chance, write, model)
-    yield World(store, write.moment, model)
+    write = store.begin_write()
+    add_random_txn_changes(rng, write, model)
+    yield StoreWithModel(store, write.snapshot, model)
     write.end()
 
 
-def change(chance: random.Random, store: Store, model: Model) -> None:
-    if chance.random() < 0.4:
-        write = store.write()
-        changes(chance, write, model)
+def write_random_revision(rng: random.Random, store: Store, model: KVModel) -> None:
+    if rng.random() < 0.4:
+        write = store.begin_write()
+        add_random_txn_changes(rng, write, model)
         write.end()
     else:
-        key, value, lease = pair(chance)
+        key, value, lease = generate_random_kv(rng)
         model.put(store.put(key, value, lease), key, value, lease)
 
 
-def changes(chance: random.Random, write: WriteTxn, model: Model) -> None:
+def add_random_txn_changes(rng: random.Random, write: WriteTxn, model: KVModel) -> None:
     """A few changes with one revision, each key once."""
     rev = model.rev + 1
-    for key in chance.sample(KEYS, 3):
-        _, value, lease = pair(chance)
-        if chance.random() < 0.5:
+    for key in rng.sample(SAMPLE_KEYS, 3):
+        _, value, lease = generate_random_kv(rng)
+        if rng.random() < 0.5:
             write.put(key, value, lease)
             model.put(rev, key, value, lease)
         elif write.delete_range(key, b""):
             model.delete(rev, key)
 
 
-def pair(chance: random.Random) -> tuple[bytes, bytes, LeaseID]:
-    value = bytes(chance.randrange(3) for _ in range(chance.randrange(3)))
-    return chance.choice(KEYS), value, chance.choice(LEASES)
+def generate_random_kv(rng: random.Random) -> tuple[bytes, bytes, LeaseID]:
+    value = bytes(rng.randrange(3) for _ in range(rng.randrange(3)))
+    return rng.choice(SAMPLE_KEYS), value, rng.choice(LEASE_IDS)
 
 
 @pytest.mark.slow
-def test_against_the_model(world: World) -> None:
-    chance = random.Random(7)
-    refused = 0
+def test_random_ranges_match_model(modeled_store: StoreWithModel) -> None:
+    rng = random.Random(7)
+    rejected = 0
     for number in range(4000):
-        request = any_request(chance)
-        expected = answer(world.model, request)
+        request = generate_range_request(rng)
+        expected = evaluate_range(modeled_store.model, request)
         if isinstance(expected, type):
-            refused += 1
+            rejected += 1
             with pytest.raises(expected):
-                execute_range(world.store, request)
+                execute_range(modeled_store.store, request)
             continue
-        body, revision = execute_range(world.store, request)
+        body, revision = execute_range(modeled_store.store, request)
         assert pb.RangeResponse.FromString(body) == expected, request
-        assert revision == world.model.rev
-        moment = world.at(request.revision)
-        steps = walk(moment, request, world.store.records, LARGE // (1 + number % 4))
-        assert b"".join(to_the_end(steps)) == body, request
-        assert moment.rev == world.model.rev
-    assert 100 < refused < 1000
+        assert revision == modeled_store.model.rev
+        snapshot = modeled_store.snapshot_at(request.revision)
+        steps = execute_range_in_steps(
+            snapshot, request, modeled_store.store.read_records, MAX_READ_BYTES // (1 + number % 4)
+        )
+        assert b"".join(run_read_steps(steps)) == body, request
+        assert snapshot.rev == modeled_store.model.rev
+    assert 100 < rejected < 1000
 
 
-def to_the_end(steps: Walk) -> list[bytes]:
+def run_read_steps(steps: ReadSteps) -> list[bytes]:
     while True:
         try:
             next(steps)
@@ -118,7 +130,7 @@ def to_the_end(steps: Walk) -> list[bytes]:
 
 @pytest.mark.interpreted_only
 @pytest.mark.parametrize(
-    ("fields", "read"),
+    ("fields", "expected_reads"),
     [
         ({"sort_order": 2, "limit": 1}, 2),  # one more, to tell that there are more
         ({"sort_order": 2, "sort_target": pb.RangeRequest.MOD, "limit": 1}, 1),
@@ -126,26 +138,31 @@ def to_the_end(steps: Walk) -> list[bytes]:
         ({"max_mod_revision": 3, "sort_order": 2}, 2),
     ],
 )
-def test_only_the_records_needed_are_read(
-    state: State, monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any], read: int
+def test_only_needed_records_are_read(
+    state: StoreFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    fields: dict[str, Any],
+    expected_reads: int,
 ) -> None:
     """Which is the last key or the newest pair is told by the index."""
     for number in range(100):
         state.store.put(b"%03d" % number, b"", LeaseID(0))
     loads: list[int] = []
-    real = state.backend.get_revisions
+    get_revisions = state.backend.get_revisions
 
-    def counting(revs: Sequence[bytes]) -> list[bytes]:
+    def count_loads(revs: Sequence[bytes]) -> list[bytes]:
         loads.append(len(revs))
-        return real(revs)
+        return get_revisions(revs)
 
-    monkeypatch.setattr(state.backend, "get_revisions", counting)
+    monkeypatch.setattr(state.backend, "get_revisions", count_loads)
     execute_range(state.store, pb.RangeRequest(key=b"0", range_end=b"\0", **fields))
-    assert sum(loads) == read
+    assert sum(loads) == expected_reads
 
 
 @pytest.mark.interpreted_only
-def test_the_first_pairs_are_not_counted(state: State, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reading_first_page_does_not_count_keys(
+    state: StoreFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A stream asks for them at one revision over and over, and counting there takes a walk."""
     for number in range(9):
         state.store.put(b"%d" % number, b"", LeaseID(0))
@@ -156,24 +173,24 @@ def test_the_first_pairs_are_not_counted(state: State, monkeypatch: pytest.Monke
         (b"1", [b"1", b"2", b"3"], False),
     ):
         request.key = start
-        kvs, some_left = first_pairs(state.store, request)
-        assert ([key_of(kv) for kv in kvs], some_left) == (expected, more)
+        kvs, has_more = read_first_kvs(state.store, request)
+        assert ([decode_key(kv) for kv in kvs], has_more) == (expected, more)
 
 
-def test_the_last_keys_behind_many_deleted_ones(state: State) -> None:
+def test_descending_range_skips_deleted_keys(state: StoreFixture) -> None:
     store = state.store
     for number in range(100):
         store.put(b"%03d" % number, b"", LeaseID(0))
-    write = store.write()
+    write = store.begin_write()
     write.delete_range(b"003", b"098")
     write.end()
     request = pb.RangeRequest(key=b"0", range_end=b"099", sort_order=2, limit=3)
-    found = pb.RangeResponse.FromString(execute_range(store, request)[0])
-    assert [kv.key for kv in found.kvs] == [b"098", b"002", b"001"]
-    assert (found.more, found.count) == (True, 4)
+    response = pb.RangeResponse.FromString(execute_range(store, request)[0])
+    assert [kv.key for kv in response.kvs] == [b"098", b"002", b"001"]
+    assert (response.more, response.count) == (True, 4)
 
 
-def test_the_order_is_taken_before_the_limit_and_filters_before_both(state: State) -> None:
+def test_range_applies_filters_then_sort_then_limit(state: StoreFixture) -> None:
     """Values fall while keys rise, so that each step shows."""
     store = state.store
     for number in range(9):
@@ -182,19 +199,19 @@ def test_the_order_is_taken_before_the_limit_and_filters_before_both(state: Stat
     request = pb.RangeRequest(key=b"order", range_end=b"ordes", limit=2)
     request.sort_target = pb.RangeRequest.VALUE
 
-    def keys() -> tuple[list[bytes], bool, int]:
+    def run_query() -> tuple[list[bytes], bool, int]:
         response = pb.RangeResponse.FromString(execute_range(store, request)[0])
         return [kv.key for kv in response.kvs], response.more, response.count
 
     # Without an order, the limit comes first: three pairs are read, and those are sorted.
-    assert keys() == ([b"order2", b"order1"], True, 9)
+    assert run_query() == ([b"order2", b"order1"], True, 9)
     request.sort_order = pb.RangeRequest.ASCEND
-    assert keys() == ([b"order8", b"order7"], True, 9)
+    assert run_query() == ([b"order8", b"order7"], True, 9)
     request.sort_order = pb.RangeRequest.DESCEND
-    assert keys() == ([b"order0", b"order1"], True, 9)
+    assert run_query() == ([b"order0", b"order1"], True, 9)
     request.min_mod_revision = first + 7
-    assert keys() == ([b"order7", b"order8"], False, 9)  # the count knows nothing of filters
+    assert run_query() == ([b"order7", b"order8"], False, 9)  # the count knows nothing of filters
     request.limit = 1
-    assert keys() == ([b"order7"], True, 9)
+    assert run_query() == ([b"order7"], True, 9)
     request.max_create_revision = first
-    assert keys() == ([], False, 9)
+    assert run_query() == ([], False, 9)

@@ -7,186 +7,200 @@ import pytest
 
 from kvorum.common import errors
 from kvorum.common.types import ANONYMOUS, Index
-from kvorum.member.backend.errors import CorruptError, DamagedFile
-from kvorum.member.server.consensus import reads as module
-from kvorum.member.server.consensus.reads import LinearizableReads
+from kvorum.member.backend.errors import CorruptDatabaseError, CorruptIndexFileError
+from kvorum.member.server.consensus import reads as reads_module
+from kvorum.member.server.consensus.reads import LinearizableReadQueue
 
 
-class Bench:
+class ReadQueueHarness:
     """Reads whose consensus and clock are the test's hands."""
 
-    def __init__(self, turn_seconds: float = inf) -> None:
+    def __init__(self, budget_seconds: float = inf) -> None:
         self.now = 0.0
-        self.asked: list[bytes] = []
-        self.woken = 0
+        self.requests: list[bytes] = []
+        self.wake_count = 0
         self.log: list[str] = []
         self._id = 0
-        self.reads = LinearizableReads(
+        self.reads = LinearizableReadQueue(
             next_id=self._next_id,
             clock=lambda: self.now,
-            turn_seconds=turn_seconds,
+            time_slice=budget_seconds,
         )
-        self.reads.ask, self.reads.wake = self.asked.append, self._wake
+        self.reads.request_read_index, self.reads.wake = self.requests.append, self._wake
 
     def _next_id(self) -> int:
         self._id += 1
         return self._id
 
     def _wake(self) -> None:
-        self.woken += 1
+        self.wake_count += 1
 
-    def read(self, name: str, client: str = "") -> None:
-        caller = Failing(self, name, client)
+    def submit_read(self, name: str, client: str = "") -> None:
+        caller = FailureRecordingCaller(self, name, client)
         self.reads.read(lambda request, caller: self.log.append(request), name, caller)
 
-    def release(self) -> list[str]:
+    def confirm_and_serve(self) -> list[str]:
         """What one turn answers."""
         self.log.clear()
-        self.reads.send()
-        self.reads.confirm(self.asked[-1], Index(0))
-        self.reads.release(Index(0))
+        self.reads.maybe_send_read_index()
+        self.reads.on_read_index_response(self.requests[-1], Index(0))
+        self.reads.serve_ready_reads(Index(0))
         return list(self.log)
 
 
-class Failing:
+class FailureRecordingCaller:
     principal = ANONYMOUS
 
-    def __init__(self, bench: Bench, name: str, client: str = "") -> None:
+    def __init__(self, harness: ReadQueueHarness, name: str, client: str = "") -> None:
         self.conn = client
-        self._bench = bench
+        self._harness = harness
         self._name = name
 
     def reply(self, message: bytes) -> None: ...
 
     def fail(self, code: int, message: str) -> None:
-        self._bench.log.append(f"{self._name}: {message}")
+        self._harness.log.append(f"{self._name}: {message}")
 
 
 @pytest.fixture
-def bench() -> Bench:
-    return Bench()
+def harness() -> ReadQueueHarness:
+    return ReadQueueHarness()
 
 
-def test_reads_of_one_turn_share_one_question(bench: Bench) -> None:
-    bench.read("a")
-    bench.read("b")
-    assert (bench.woken, bench.asked) == (1, [])
-    bench.reads.send()
-    assert len(bench.asked) == 1
-    bench.reads.confirm(bench.asked[0], Index(5))
-    bench.reads.release(Index(4))
-    assert bench.log == []  # the state is not there yet
-    bench.reads.release(Index(5))
-    assert bench.log == ["a", "b"]
+def test_reads_in_same_iteration_share_read_index_request(harness: ReadQueueHarness) -> None:
+    harness.submit_read("a")
+    harness.submit_read("b")
+    assert (harness.wake_count, harness.requests) == (1, [])
+    harness.reads.maybe_send_read_index()
+    assert len(harness.requests) == 1
+    harness.reads.on_read_index_response(harness.requests[0], Index(5))
+    harness.reads.serve_ready_reads(Index(4))
+    assert harness.log == []  # the state is not there yet
+    harness.reads.serve_ready_reads(Index(5))
+    assert harness.log == ["a", "b"]
 
 
-def test_only_one_request_is_unanswered_at_a_time(bench: Bench) -> None:
+def test_read_index_requests_do_not_overlap(harness: ReadQueueHarness) -> None:
     for name in ("a", "b"):
-        bench.read(name)
-        bench.reads.send()
-    assert len(bench.asked) == 1
+        harness.submit_read(name)
+        harness.reads.maybe_send_read_index()
+    assert len(harness.requests) == 1
 
 
-def test_a_later_answer_serves_earlier_questions_too(bench: Bench) -> None:
+def test_later_confirmation_also_releases_earlier_reads(harness: ReadQueueHarness) -> None:
     for name in ("a", "b", "c"):
-        bench.read(name)
+        harness.submit_read(name)
         if name == "a":
-            bench.reads.send()
+            harness.reads.maybe_send_read_index()
         else:
-            bench.reads.ask_again()
-    bench.reads.confirm(bench.asked[1], Index(3))
-    bench.reads.release(Index(9))
-    assert bench.log == ["a", "b"]
-    bench.reads.confirm(bench.asked[0], Index(3))  # of a batch that is gone
-    bench.reads.release(Index(9))
-    assert bench.log == ["a", "b"]
+            harness.reads.retry_read_index()
+    harness.reads.on_read_index_response(harness.requests[1], Index(3))
+    harness.reads.serve_ready_reads(Index(9))
+    assert harness.log == ["a", "b"]
+    harness.reads.on_read_index_response(harness.requests[0], Index(3))  # of a batch that is gone
+    harness.reads.serve_ready_reads(Index(9))
+    assert harness.log == ["a", "b"]
 
 
-def test_an_earlier_answer_never_serves_a_later_question(bench: Bench) -> None:
+def test_earlier_confirmation_never_releases_later_reads(harness: ReadQueueHarness) -> None:
     """A read must not see a state from before it arrived."""
-    bench.read("early")
-    bench.reads.send()
-    bench.read("late")
-    bench.reads.send()
-    bench.reads.confirm(bench.asked[0], Index(3))
-    bench.reads.release(Index(9))
-    assert bench.log == ["early"]
+    harness.submit_read("early")
+    harness.reads.maybe_send_read_index()
+    harness.submit_read("late")
+    harness.reads.maybe_send_read_index()
+    harness.reads.on_read_index_response(harness.requests[0], Index(3))
+    harness.reads.serve_ready_reads(Index(9))
+    assert harness.log == ["early"]
 
 
-def test_a_lost_question_is_asked_again_and_given_up_in_the_end(bench: Bench) -> None:
-    bench.read("a")
-    bench.reads.send()
-    bench.reads.expire(0.4, 7.0)
-    assert len(bench.asked) == 1
-    bench.reads.expire(0.5, 7.0)
-    assert bench.asked[0] == bench.asked[1]
-    assert bench.reads.slow == 1
-    bench.reads.expire(7.0, 7.0)
-    assert bench.log == [f"a: {errors.Timeout.message}"]
-    assert bench.reads.failed == 1
+def test_lost_read_index_request_is_retried_then_times_out(harness: ReadQueueHarness) -> None:
+    harness.submit_read("a")
+    harness.reads.maybe_send_read_index()
+    harness.reads.retry_or_time_out(0.4, 7.0)
+    assert len(harness.requests) == 1
+    harness.reads.retry_or_time_out(0.5, 7.0)
+    assert harness.requests[0] == harness.requests[1]
+    assert harness.reads.slow == 1
+    harness.reads.retry_or_time_out(7.0, 7.0)
+    assert harness.log == [f"a: {errors.Timeout.message}"]
+    assert harness.reads.failed == 1
 
 
 @pytest.mark.interpreted_only
-def test_too_many_are_refused(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "MAX_WAITING", 1)
-    bench.read("a")
-    bench.read("b")
-    assert bench.log == [f"b: {errors.RequestTooManyRequests.message}"]
-    bench.reads.send()
-    bench.reads.confirm(bench.asked[0], Index(0))
-    bench.reads.release(Index(0))
-    bench.read("c")
-    assert bench.log[1:] == ["a"]
+def test_reads_over_pending_limit_are_rejected(
+    harness: ReadQueueHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reads_module, "MAX_PENDING_READS", 1)
+    harness.submit_read("a")
+    harness.submit_read("b")
+    assert harness.log == [f"b: {errors.RequestTooManyRequests.message}"]
+    harness.reads.maybe_send_read_index()
+    harness.reads.on_read_index_response(harness.requests[0], Index(0))
+    harness.reads.serve_ready_reads(Index(0))
+    harness.submit_read("c")
+    assert harness.log[1:] == ["a"]
 
 
-def test_closing_refuses_all(bench: Bench) -> None:
-    bench.read("sent")
-    bench.reads.send()
-    bench.read("gathered")
-    bench.reads.close(errors.Stopped)
-    bench.read("late")
+def test_close_fails_pending_and_future_reads(harness: ReadQueueHarness) -> None:
+    harness.submit_read("sent")
+    harness.reads.maybe_send_read_index()
+    harness.submit_read("gathered")
+    harness.reads.close(errors.Stopped)
+    harness.submit_read("late")
     stopped: Any = errors.Stopped.message
-    assert bench.log == [f"{name}: {stopped}" for name in ("sent", "gathered", "late")]
+    assert harness.log == [f"{name}: {stopped}" for name in ("sent", "gathered", "late")]
 
 
 @pytest.mark.parametrize(
     ("error", "message"),
     [
         (RuntimeError("a bug"), "internal error: RuntimeError"),
-        (CorruptError("a missing record"), "kvorum: this member's database is damaged"),
-        (DamagedFile("the index", "a bad row"), "kvorum: this member's database is damaged"),
+        (CorruptDatabaseError("a missing record"), "kvorum: this member's database is damaged"),
+        (
+            CorruptIndexFileError("the index", "a bad row"),
+            "kvorum: this member's database is damaged",
+        ),
     ],
 )
-def test_exception_fails_only_its_own_read(bench: Bench, error: Exception, message: str) -> None:
-    def broken(request: Any, caller: Any) -> None:
+def test_exception_fails_only_its_own_read(
+    harness: ReadQueueHarness, error: Exception, message: str
+) -> None:
+    def raise_error(request: Any, caller: Any) -> None:
         raise error
 
-    bench.read("before")
-    bench.reads.read(broken, "x", Failing(bench, "broken"))
-    bench.read("after")
-    bench.reads.send()
-    bench.reads.confirm(bench.asked[0], Index(0))
-    bench.reads.release(Index(0))
-    assert bench.log == ["before", f"broken: {message}", "after"]
+    harness.submit_read("before")
+    harness.reads.read(raise_error, "x", FailureRecordingCaller(harness, "broken"))
+    harness.submit_read("after")
+    harness.reads.maybe_send_read_index()
+    harness.reads.on_read_index_response(harness.requests[0], Index(0))
+    harness.reads.serve_ready_reads(Index(0))
+    assert harness.log == ["before", f"broken: {message}", "after"]
 
 
-def test_clients_take_turns_when_there_is_no_time_for_all() -> None:
-    bench = Bench(turn_seconds=0.0)
+def test_clients_share_time_budget_fairly() -> None:
+    harness = ReadQueueHarness(budget_seconds=0.0)
     for number in range(100):
-        bench.read(f"a{number}", "a")
-    bench.read("b0", "b")
-    assert bench.release() == ["a0"]
-    bench.read("c0", "c")
-    bench.read("b1", "b")
-    assert [bench.release()[0] for _ in range(6)] == ["c0", "a1", "b0", "a2", "b1", "a3"]
-    assert bench.woken == 2 + 7  # for two batches, and for what each turn has left
+        harness.submit_read(f"a{number}", "a")
+    harness.submit_read("b0", "b")
+    assert harness.confirm_and_serve() == ["a0"]
+    harness.submit_read("c0", "c")
+    harness.submit_read("b1", "b")
+    assert [harness.confirm_and_serve()[0] for _ in range(6)] == [
+        "c0",
+        "a1",
+        "b0",
+        "a2",
+        "b1",
+        "a3",
+    ]
+    assert harness.wake_count == 2 + 7  # for two batches, and for what each turn has left
 
 
-def test_reads_that_wait_for_time_are_bounded_and_refused_like_others() -> None:
-    bench = Bench(turn_seconds=0.0)
+def test_close_fails_reads_deferred_by_time_budget() -> None:
+    harness = ReadQueueHarness(budget_seconds=0.0)
     for name in ("a", "b", "c"):
-        bench.read(name)
-    assert bench.release() == ["a"]
-    bench.reads.close(errors.Stopped)
-    assert bench.log[1:] == [f"{name}: {errors.Stopped.message}" for name in ("b", "c")]
-    assert bench.reads._waiting == 0
+        harness.submit_read(name)
+    assert harness.confirm_and_serve() == ["a"]
+    harness.reads.close(errors.Stopped)
+    assert harness.log[1:] == [f"{name}: {errors.Stopped.message}" for name in ("b", "c")]
+    assert harness.reads._pending_count == 0

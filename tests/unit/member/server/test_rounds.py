@@ -6,44 +6,46 @@ from types import SimpleNamespace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.common.rounds import Rounds, client_of
+from kvorum.common.rounds import FairQueue, identify_client
 
-CLIENTS = 3
+CLIENT_COUNT = 3
 
 
-@given(st.lists(st.tuples(st.integers(1, CLIENTS), st.booleans()), min_size=50))
+@given(st.lists(st.tuples(st.integers(1, CLIENT_COUNT), st.booleans()), min_size=50))
 def test_no_client_waits_for_more_than_two_rounds(steps: list[tuple[int, bool]]) -> None:
-    rounds: Rounds[tuple[int, int]] = Rounds()
+    queue: FairQueue[tuple[int, int]] = FairQueue()
     waiting: list[tuple[int, int]] = []
-    passed: Counter[int] = Counter()  # how many items were taken while a client waited
-    for number, (client, takes) in enumerate(steps):
-        if not takes:
-            rounds.put(client, (client, number))
+    skipped: Counter[int] = Counter()  # how many items were taken while a client waited
+    for number, (client, is_take) in enumerate(steps):
+        if not is_take:
+            queue.put(client, (client, number))
             waiting.append((client, number))
-            if rounds.count(client) == 2:
-                passed[client] = 0  # it may have moved to the queue of backlogs
+            if queue.count(client) == 2:
+                skipped[client] = 0  # it may have moved to the queue of backlogs
         elif waiting:
-            client, number = rounds.take()
-            assert (client, number) == next(one for one in waiting if one[0] == client)
+            client, number = queue.pop()
+            assert (client, number) == next(item for item in waiting if item[0] == client)
             waiting.remove((client, number))
-            passed.update({one[0] for one in waiting})
-            passed[client] = 0
-            assert max(passed.values()) < 2 * CLIENTS
-        assert len(rounds) == len(waiting)
+            skipped.update({item[0] for item in waiting})
+            skipped[client] = 0
+            assert max(skipped.values()) < 2 * CLIENT_COUNT
+        assert len(queue) == len(waiting)
 
 
 def test_single_items_alternate_with_backlogs() -> None:
-    rounds: Rounds[str] = Rounds()
+    queue: FairQueue[str] = FairQueue()
     for client in "AABBCCxyz":
-        rounds.put(client, client)
-    assert "".join(rounds.take() for _ in range(9)) == "xAyBzCABC"
+        queue.put(client, client)
+    assert "".join(queue.pop() for _ in range(9)) == "xAyBzCABC"
 
 
-def test_whose_turn_a_caller_takes() -> None:
+def test_client_is_identified_by_connection_or_peer_address() -> None:
     """All calls of a connection take one, by whatever protocol they came."""
     conn = object()
-    assert client_of(SimpleNamespace(conn=conn, peer="a:1")) is conn
-    assert client_of(SimpleNamespace(peer="a:1")) == client_of(SimpleNamespace(peer="a:1"))
-    by_unix_socket, nobody = SimpleNamespace(peer=""), object()
-    assert client_of(by_unix_socket) is by_unix_socket
-    assert client_of(nobody) is nobody
+    assert identify_client(SimpleNamespace(conn=conn, peer="a:1")) is conn
+    assert identify_client(SimpleNamespace(peer="a:1")) == identify_client(
+        SimpleNamespace(peer="a:1")
+    )
+    unix_caller, anonymous = SimpleNamespace(peer=""), object()
+    assert identify_client(unix_caller) is unix_caller
+    assert identify_client(anonymous) is anonymous

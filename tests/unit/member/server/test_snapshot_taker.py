@@ -13,175 +13,177 @@ from kvorum.common.types import Index, MemberID, Revision, Term
 from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import ConfState, Entry, EntryType, HardState, Snapshot
-from kvorum.member.server.consensus.applied import Applied
+from kvorum.member.server.consensus.applied import AppliedBatch
 from kvorum.member.server.disk.diskthread import DiskThread
 from kvorum.member.server.snapshots import snapshotter
-from kvorum.member.server.snapshots.snapshotter import SnapshotTaker
+from kvorum.member.server.snapshots.snapshotter import RaftSnapshotManager
 from kvorum.member.snap.errors import SnapError
-from kvorum.member.snap.snapshotter import SaveTimes, SnapshotFiles
+from kvorum.member.snap.snapshotter import SaveDurations, SnapshotFiles
 from kvorum.member.wal.errors import WALError
 from kvorum.member.wal.log import WAL, open_log
-from kvorum.member.wal.reading import latest_snapshot
-from tests.harness.buckets import DictBuckets
-from tests.harness.v2store import read_store
-from tests.harness.walfile import recorded_snapshots
+from kvorum.member.wal.reading import find_latest_snapshot
+from tests.harness.buckets import InMemoryBackend
+from tests.harness.v2store import parse_v2_store
+from tests.harness.walfile import read_wal_snapshot_records
 
-ME = MemberID(5)
-STATE = ConfState((ME,))
+LOCAL_ID = MemberID(5)
+CONF_STATE = ConfState((LOCAL_ID,))
 
 
-class Bench:
+class SnapshotManagerHarness:
     """A log of entries in term 2, and the driver's one method that matters here."""
 
-    def __init__(self, folder: Path, *, count: int = 10, keep: int = 4, last: int = 0) -> None:
-        self.folder = folder
-        (folder / "snap").mkdir()
-        self.wal = WAL.create(folder / "wal", b"metadata", segment_size=4096)
-        self.files = SnapshotFiles(folder / "snap")
+    def __init__(self, directory: Path, *, count: int = 10, keep: int = 4, last: int = 0) -> None:
+        self.directory = directory
+        (directory / "snap").mkdir()
+        self.wal = WAL.create(directory / "wal", b"metadata", segment_size=4096)
+        self.files = SnapshotFiles(directory / "snap")
         self.disk = DiskThread("test-wal", asyncio.get_running_loop())
         self.storage = MemoryStorage()
         self.failures: list[BaseException] = []
-        self.holding = False
-        self.saved: list[SaveTimes] = []
-        self.cluster = RaftCluster(7, ME, DictBuckets())
-        self.cluster.add(ClusterMember(ME, ("http://p:1",), "me", ("http://c:1",)))
-        self.taker = SnapshotTaker(
+        self.sending_snapshot = False
+        self.save_durations: list[SaveDurations] = []
+        self.cluster = RaftCluster(7, LOCAL_ID, InMemoryBackend())
+        self.cluster.add(ClusterMember(LOCAL_ID, ("http://p:1",), "me", ("http://c:1",)))
+        self.manager = RaftSnapshotManager(
             files=self.files,
             wal=self.wal,
             disk=self.disk,
             raft=self,  # type: ignore[arg-type]
             storage=self.storage,
             cluster=self.cluster,
-            count=count,
-            keep=keep,
-            last=Index(last),
-            failed=self.failures.append,
-            holding=lambda: self.holding,
-            saved=self.saved.append,
-            commit_soon=self.commit_soon,
+            snapshot_count=count,
+            catchup_entries=keep,
+            last_snapshot_index=Index(last),
+            on_fatal_error=self.failures.append,
+            must_retain_log=lambda: self.sending_snapshot,
+            on_saved=self.save_durations.append,
+            commit_soon=self.request_commit,
         )
-        self.commits_wanted = 0
+        self.commit_requests = 0
 
-    def commit_soon(self) -> None:
-        self.commits_wanted += 1
+    def request_commit(self) -> None:
+        self.commit_requests += 1
 
-    def log_state(self) -> None:
+    def flush_hard_state(self) -> None:
         """The driver logs the commit index that waits."""
-        state = HardState(Term(2), ME, self.storage.last_index())
+        state = HardState(Term(2), LOCAL_ID, self.storage.last_index())
         batch = self.wal.encode(state, [])
         self.disk.submit(lambda: self.wal.write(batch), lambda result: None)
 
-    def append(self, count: int, size: int = 1) -> None:
+    def append_entries(self, count: int, size: int = 1) -> None:
         first = self.storage.last_index() + 1
         entries = [
             Entry(Term(2), Index(first + i), EntryType.NORMAL, b"x" * size) for i in range(count)
         ]
         self.storage.append(entries)
-        batch = self.wal.encode(HardState(Term(2), ME, Index(1)), entries)
+        batch = self.wal.encode(HardState(Term(2), LOCAL_ID, Index(1)), entries)
         self.disk.submit(lambda: self.wal.write(batch), lambda result: None)
 
-    def committed(self, index: int) -> None:
-        self.taker.committed(Index(index), Term(2), STATE)
+    def notify_committed(self, index: int) -> None:
+        self.manager.on_backend_commit(Index(index), Term(2), CONF_STATE)
 
-    async def idle(self) -> None:
+    async def wait_until_idle(self) -> None:
         """Until the thread and all that follows from it has come to rest."""
         async with asyncio.timeout(10):
             for _ in range(4):
-                rest: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-                self.disk.submit(lambda: None, rest.set_result)
-                await rest
+                barrier: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+                self.disk.submit(lambda: None, barrier.set_result)
+                await barrier
 
-    def names(self) -> list[str]:
-        return sorted(path.name for path in (self.folder / "snap").iterdir())
+    def list_snapshot_files(self) -> list[str]:
+        return sorted(path.name for path in (self.directory / "snap").iterdir())
 
 
-def run(folder: Path, story: Callable[[Bench], Awaitable[None]], **settings: int) -> None:
-    async def whole() -> None:
-        bench = Bench(folder, **settings)
+def run_scenario(
+    directory: Path, scenario: Callable[[SnapshotManagerHarness], Awaitable[None]], **settings: int
+) -> None:
+    async def main() -> None:
+        harness = SnapshotManagerHarness(directory, **settings)
         try:
-            await story(bench)
+            await scenario(harness)
         finally:
-            bench.disk.close()
-            bench.wal.close()
+            harness.disk.close()
+            harness.wal.close()
 
-    asyncio.run(whole())
+    asyncio.run(main())
 
 
-def test_not_before_so_many_entries(tmp_path: Path) -> None:
-    async def story(bench: Bench) -> None:
-        bench.append(30)
+def test_snapshot_is_taken_only_after_snapshot_count_entries(tmp_path: Path) -> None:
+    async def scenario(harness: SnapshotManagerHarness) -> None:
+        harness.append_entries(30)
         for index in range(1, 11):
-            bench.committed(index)
-        await bench.idle()
-        assert bench.names() == []
-        bench.committed(11)
-        await bench.idle()
-        assert bench.taker.last == 11
-        assert bench.names() == ["0000000000000002-000000000000000b.snap"]
-        bench.committed(21)
-        await bench.idle()
-        assert len(bench.names()) == 1
-        bench.committed(25)
-        await bench.idle()
-        assert bench.taker.last == 25
-        assert bench.failures == []
+            harness.notify_committed(index)
+        await harness.wait_until_idle()
+        assert harness.list_snapshot_files() == []
+        harness.notify_committed(11)
+        await harness.wait_until_idle()
+        assert harness.manager.last_snapshot_index == 11
+        assert harness.list_snapshot_files() == ["0000000000000002-000000000000000b.snap"]
+        harness.notify_committed(21)
+        await harness.wait_until_idle()
+        assert len(harness.list_snapshot_files()) == 1
+        harness.notify_committed(25)
+        await harness.wait_until_idle()
+        assert harness.manager.last_snapshot_index == 25
+        assert harness.failures == []
 
-    run(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
-def test_a_commit_is_asked_for_when_a_snapshot_is_due(tmp_path: Path) -> None:
+def test_backend_commit_is_requested_when_snapshot_is_due(tmp_path: Path) -> None:
     """So that snapshots are at the same entries as in etcd, however long the commit interval is."""
 
-    async def story(bench: Bench) -> None:
-        bench.append(30)
-        batch = Applied()
+    async def scenario(harness: SnapshotManagerHarness) -> None:
+        harness.append_entries(30)
+        batch = AppliedBatch()
         for index in range(1, 12):
-            assert bench.commits_wanted == 0
-            batch.end(Index(index), Term(2), Revision(index))
-            bench.taker.applied(batch)
-        assert bench.commits_wanted == 1
-        bench.committed(11)
-        bench.taker.applied(batch)  # while the file is written
-        assert bench.commits_wanted == 1
+            assert harness.commit_requests == 0
+            batch.finalize(Index(index), Term(2), Revision(index))
+            harness.manager.on_applied(batch)
+        assert harness.commit_requests == 1
+        harness.notify_committed(11)
+        harness.manager.on_applied(batch)  # while the file is written
+        assert harness.commit_requests == 1
 
-    run(tmp_path, story)
-
-
-def test_counting_goes_on_where_the_last_run_ended(tmp_path: Path) -> None:
-    async def story(bench: Bench) -> None:
-        bench.append(30)
-        bench.committed(23)
-        await bench.idle()
-        assert bench.names() == []
-        bench.committed(24)
-        await bench.idle()
-        assert len(bench.names()) == 1
-
-    run(tmp_path, story, last=13)
+    run_scenario(tmp_path, scenario)
 
 
-def test_the_file_holds_the_members_and_the_log_vouches_for_it(tmp_path: Path) -> None:
-    async def story(bench: Bench) -> None:
-        cluster = bench.cluster
+def test_entry_count_resumes_from_last_snapshot(tmp_path: Path) -> None:
+    async def scenario(harness: SnapshotManagerHarness) -> None:
+        harness.append_entries(30)
+        harness.notify_committed(23)
+        await harness.wait_until_idle()
+        assert harness.list_snapshot_files() == []
+        harness.notify_committed(24)
+        await harness.wait_until_idle()
+        assert len(harness.list_snapshot_files()) == 1
+
+    run_scenario(tmp_path, scenario, last=13)
+
+
+def test_snapshot_contains_members_and_is_recorded_in_wal(tmp_path: Path) -> None:
+    async def scenario(harness: SnapshotManagerHarness) -> None:
+        cluster = harness.cluster
         cluster.add(ClusterMember(MemberID(9), ("http://q:1",), is_learner=True))
         cluster.add(ClusterMember(MemberID(11), ("http://r:1",)))
         cluster.remove(MemberID(11))
         cluster.set_version("3.7.0")
-        bench.append(12)
-        bench.committed(12)
-        await bench.idle()
-        (times,) = bench.saved
+        harness.append_entries(12)
+        harness.notify_committed(12)
+        await harness.wait_until_idle()
+        (times,) = harness.save_durations
         assert 0 < times.sync < times.total
 
-    run(tmp_path, story)
-    assert [each.index for each in recorded_snapshots(tmp_path / "wal")] == [0, 12]
-    recorded = latest_snapshot(tmp_path / "wal")
-    assert (recorded.index, recorded.term, recorded.conf_state) == (12, 2, STATE)
+    run_scenario(tmp_path, scenario)
+    assert [record.index for record in read_wal_snapshot_records(tmp_path / "wal")] == [0, 12]
+    recorded = find_latest_snapshot(tmp_path / "wal")
+    assert (recorded.index, recorded.term, recorded.conf_state) == (12, 2, CONF_STATE)
     snapshot = SnapshotFiles(tmp_path / "snap").load_newest()
-    assert snapshot.metadata.conf_state == STATE
-    assert read_store(snapshot.data) == (
+    assert snapshot.metadata.conf_state == CONF_STATE
+    assert parse_v2_store(snapshot.data) == (
         [
-            ClusterMember(ME, ("http://p:1",), "me", ("http://c:1",)),
+            ClusterMember(LOCAL_ID, ("http://p:1",), "me", ("http://c:1",)),
             ClusterMember(MemberID(9), ("http://q:1",), is_learner=True),
         ],
         [11],
@@ -189,136 +191,140 @@ def test_the_file_holds_the_members_and_the_log_vouches_for_it(tmp_path: Path) -
     )
 
 
-def test_entries_stay_for_slow_followers(tmp_path: Path) -> None:
+def test_entries_are_retained_for_slow_followers(tmp_path: Path) -> None:
     """In memory, and whatever is on disk; now and then the older ones are let go of."""
 
-    async def story(bench: Bench) -> None:
-        bench.append(300)
-        bench.committed(99)
-        assert bench.storage.first_index() == 1
-        bench.committed(100)
-        assert bench.storage.first_index() == 97
-        assert bench.storage.snapshot().metadata.index == 100
-        assert bench.storage.snapshot().metadata.conf_state == STATE
-        bench.committed(199)
-        assert bench.storage.first_index() == 97
-        bench.committed(250)
-        assert bench.storage.first_index() == 247
-        await bench.idle()
-        assert bench.names() == []
+    async def scenario(harness: SnapshotManagerHarness) -> None:
+        harness.append_entries(300)
+        harness.notify_committed(99)
+        assert harness.storage.first_index() == 1
+        harness.notify_committed(100)
+        assert harness.storage.first_index() == 97
+        assert harness.storage.snapshot().metadata.index == 100
+        assert harness.storage.snapshot().metadata.conf_state == CONF_STATE
+        harness.notify_committed(199)
+        assert harness.storage.first_index() == 97
+        harness.notify_committed(250)
+        assert harness.storage.first_index() == 247
+        await harness.wait_until_idle()
+        assert harness.list_snapshot_files() == []
 
-    run(tmp_path, story, count=1000)
-
-
-def test_no_entry_goes_while_a_follower_gets_a_snapshot(tmp_path: Path) -> None:
-    async def story(bench: Bench) -> None:
-        bench.append(300)
-        bench.holding = True
-        bench.committed(100)
-        assert bench.storage.first_index() == 1
-        assert bench.storage.snapshot().metadata.index == 100
-        bench.holding = False
-        bench.committed(200)
-        assert bench.storage.first_index() == 197
-
-    run(tmp_path, story, count=1000)
+    run_scenario(tmp_path, scenario, count=1000)
 
 
-def test_a_snapshot_of_the_leader_is_newer(tmp_path: Path) -> None:
+def test_log_is_not_compacted_while_sending_snapshot(tmp_path: Path) -> None:
+    async def scenario(harness: SnapshotManagerHarness) -> None:
+        harness.append_entries(300)
+        harness.sending_snapshot = True
+        harness.notify_committed(100)
+        assert harness.storage.first_index() == 1
+        assert harness.storage.snapshot().metadata.index == 100
+        harness.sending_snapshot = False
+        harness.notify_committed(200)
+        assert harness.storage.first_index() == 197
+
+    run_scenario(tmp_path, scenario, count=1000)
+
+
+def test_leader_snapshot_supersedes_local_snapshot_in_progress(tmp_path: Path) -> None:
     """One of our own that was on its way is no use any more, and the log must not name it last."""
 
-    async def story(bench: Bench) -> None:
-        bench.append(31)
-        bench.committed(12)
-        bench.taker.received(Index(20))
-        await bench.idle()
-        assert bench.taker.last == 20
-        bench.committed(30)
-        await bench.idle()
-        assert bench.taker.last == 20
-        bench.committed(31)
-        await bench.idle()
-        assert bench.taker.last == 31
-        assert bench.failures == []
+    async def scenario(harness: SnapshotManagerHarness) -> None:
+        harness.append_entries(31)
+        harness.notify_committed(12)
+        harness.manager.advance_snapshot_index(Index(20))
+        await harness.wait_until_idle()
+        assert harness.manager.last_snapshot_index == 20
+        harness.notify_committed(30)
+        await harness.wait_until_idle()
+        assert harness.manager.last_snapshot_index == 20
+        harness.notify_committed(31)
+        await harness.wait_until_idle()
+        assert harness.manager.last_snapshot_index == 31
+        assert harness.failures == []
 
-    run(tmp_path, story)
-    assert [each.index for each in recorded_snapshots(tmp_path / "wal")] == [0, 31]
+    run_scenario(tmp_path, scenario)
+    assert [record.index for record in read_wal_snapshot_records(tmp_path / "wal")] == [0, 31]
 
 
-def test_a_purge_keeps_the_databases_that_wait_for_their_installation(tmp_path: Path) -> None:
+def test_purge_keeps_databases_awaiting_installation(tmp_path: Path) -> None:
     """On a slow disk, several can arrive before the first snapshot is in the log."""
 
-    async def story(bench: Bench) -> None:
-        bench.append(5)
-        bench.committed(5)
+    async def scenario(harness: SnapshotManagerHarness) -> None:
+        harness.append_entries(5)
+        harness.notify_committed(5)
         for index in (3, 79, 100, 126):
-            bench.files.db_path(index).touch()
-        bench.taker.purge(1, 0, lambda: None)
-        await bench.idle()
-        assert bench.names() == [bench.files.db_path(index).name for index in (79, 100, 126)]
+            harness.files.db_path(index).touch()
+        harness.manager.purge_old_files(1, 0, lambda: None)
+        await harness.wait_until_idle()
+        assert harness.list_snapshot_files() == [
+            harness.files.db_path(index).name for index in (79, 100, 126)
+        ]
 
-    run(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
 def test_purges_do_not_pile_up_on_a_slow_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def story(bench: Bench) -> None:
+    async def scenario(harness: SnapshotManagerHarness) -> None:
         purges: list[int] = []
-        monkeypatch.setattr(bench.files, "release_dbs", purges.append)
+        monkeypatch.setattr(harness.files, "delete_dbs_before", purges.append)
         for expected in (1, 2):
             for _ in range(10):
-                bench.taker.purge(1, 1, lambda: None)
-            await bench.idle()
+                harness.manager.purge_old_files(1, 1, lambda: None)
+            await harness.wait_until_idle()
             assert len(purges) == expected
 
-    run(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
-def test_the_log_is_purged_although_a_snapshot_cannot_be_deleted(
+def test_wal_is_purged_even_if_snapshot_purge_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def deny(keep: int) -> None:
+    def deny_purge(keep: int) -> None:
         raise PermissionError
 
-    async def story(bench: Bench) -> None:
+    async def scenario(harness: SnapshotManagerHarness) -> None:
         for number in range(1, 6):
-            bench.append(10, size=1000)  # ten of them overflow a segment
-            bench.committed(10 * number)
-            await bench.idle()
+            harness.append_entries(10, size=1000)  # ten of them overflow a segment
+            harness.notify_committed(10 * number)
+            await harness.wait_until_idle()
         oldest = min((tmp_path / "wal").glob("*.wal"))
-        monkeypatch.setattr(bench.files, "purge", deny)
-        bench.taker.purge(2, 2, lambda: None)
-        await bench.idle()
+        monkeypatch.setattr(harness.files, "purge", deny_purge)
+        harness.manager.purge_old_files(2, 2, lambda: None)
+        await harness.wait_until_idle()
         assert not oldest.exists()
-        assert not bench.failures
+        assert not harness.failures
 
-    run(tmp_path, story, count=9)
+    run_scenario(tmp_path, scenario, count=9)
 
 
-def test_old_files_are_purged_and_needed_ones_are_not(tmp_path: Path) -> None:
-    async def story(bench: Bench) -> None:
+def test_purge_removes_only_obsolete_files(tmp_path: Path) -> None:
+    async def scenario(harness: SnapshotManagerHarness) -> None:
         for number in range(1, 6):
-            bench.append(10, size=1000)  # ten of them overflow a segment
-            bench.committed(10 * number)
-            await bench.idle()
+            harness.append_entries(10, size=1000)  # ten of them overflow a segment
+            harness.notify_committed(10 * number)
+            await harness.wait_until_idle()
         segments = sorted(path.name for path in (tmp_path / "wal").glob("*.wal"))
         assert len(segments) > 5
-        bench.taker.purge(0, 0, lambda: None)
-        await bench.idle()
-        assert len(bench.names()) == 5
+        harness.manager.purge_old_files(0, 0, lambda: None)
+        await harness.wait_until_idle()
+        assert len(harness.list_snapshot_files()) == 5
         remaining: list[int] = []
         for _ in segments:
-            bench.taker.purge(2, 2, lambda: remaining.append(len(list(tmp_path.glob("wal/*.wal")))))
-            await bench.idle()
+            harness.manager.purge_old_files(
+                2, 2, lambda: remaining.append(len(list(tmp_path.glob("wal/*.wal"))))
+            )
+            await harness.wait_until_idle()
         assert remaining[:2] == [len(segments) - 1, len(segments) - 2], "writes run in between"
-        assert [name[-7:-5] for name in bench.names()] == ["28", "32"]
-        left = sorted(path.name for path in (tmp_path / "wal").glob("*.wal"))
-        assert left == segments[-len(left) :]
-        assert len(left) == len(segments) - len(remaining)
+        assert [name[-7:-5] for name in harness.list_snapshot_files()] == ["28", "32"]
+        retained = sorted(path.name for path in (tmp_path / "wal").glob("*.wal"))
+        assert retained == segments[-len(retained) :]
+        assert len(retained) == len(segments) - len(remaining)
 
-    run(tmp_path, story, count=9)
-    record = latest_snapshot(tmp_path / "wal")
+    run_scenario(tmp_path, scenario, count=9)
+    record = find_latest_snapshot(tmp_path / "wal")
     assert record.index == 50
     log, result = open_log(tmp_path / "wal", record, segment_size=4096)
     log.close()
@@ -327,59 +333,59 @@ def test_old_files_are_purged_and_needed_ones_are_not(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("step", ["save", "record", "another write"])
 @pytest.mark.interpreted_only
-def test_a_disk_that_refuses_ends_the_member(tmp_path: Path, step: str) -> None:
+def test_disk_error_during_snapshot_is_fatal(tmp_path: Path, step: str) -> None:
     """Nothing is let go of before both are safely there."""
 
-    def refuse(*_: object) -> None:
+    def raise_disk_error(*_: object) -> None:
         raise SnapError(tmp_path, "disk full") if step == "save" else WALError(tmp_path, "io")
 
-    async def story(bench: Bench) -> None:
-        bench.append(10)
-        await bench.idle()
+    async def scenario(harness: SnapshotManagerHarness) -> None:
+        harness.append_entries(10)
+        await harness.wait_until_idle()
         if step == "save":
-            bench.files.save = refuse  # type: ignore[assignment, method-assign]
+            harness.files.save = raise_disk_error  # type: ignore[assignment, method-assign]
         elif step == "another write":
-            save = bench.files.save
+            save = harness.files.save
 
-            def save_late(snapshot: Snapshot) -> SaveTimes:
-                bench.wal._fail(OSError("io"))
+            def fail_wal_then_save(snapshot: Snapshot) -> SaveDurations:
+                harness.wal._mark_failed(OSError("io"))
                 return save(snapshot)
 
-            bench.files.save = save_late  # type: ignore[method-assign]
+            harness.files.save = fail_wal_then_save  # type: ignore[method-assign]
         else:
-            bench.log_state = lambda: None  # type: ignore[method-assign]
-            bench.wal.write = refuse  # type: ignore[assignment, method-assign]
-        bench.committed(10)
-        await bench.idle()
-        assert len(bench.failures) == 1
-        assert bench.taker.last == 0
-        bench.committed(10)  # and it is not tried again
-        await bench.idle()
-        assert len(bench.failures) == 1
+            harness.flush_hard_state = lambda: None  # type: ignore[method-assign]
+            harness.wal.write = raise_disk_error  # type: ignore[assignment, method-assign]
+        harness.notify_committed(10)
+        await harness.wait_until_idle()
+        assert len(harness.failures) == 1
+        assert harness.manager.last_snapshot_index == 0
+        harness.notify_committed(10)  # and it is not tried again
+        await harness.wait_until_idle()
+        assert len(harness.failures) == 1
 
-    run(tmp_path, story, count=9)
+    run_scenario(tmp_path, scenario, count=9)
 
 
-def test_large_entries_stay_only_while_the_database_is_larger(
+def test_retained_log_size_is_limited_by_database_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(snapshotter, "MIN_KEPT", 5_000)
+    monkeypatch.setattr(snapshotter, "MIN_RETAINED_BYTES", 5_000)
 
-    async def story(bench: Bench) -> None:
-        bench.cluster.add(ClusterMember(MemberID(ME + 1), ("http://p:2",), "follower", ()))
-        stored = 60_000
-        bench.taker.stored = lambda: stored
-        bench.append(500, size=100)
+    async def scenario(harness: SnapshotManagerHarness) -> None:
+        harness.cluster.add(ClusterMember(MemberID(LOCAL_ID + 1), ("http://p:2",), "follower", ()))
+        db_size = 60_000
+        harness.manager.get_db_size = lambda: db_size
+        harness.append_entries(500, size=100)
         for index in (100, 200):
-            bench.committed(index)
-        assert bench.storage.first_index() == 1
-        bench.committed(300)
-        assert bench.storage.first_index() == 101
-        stored = 0
-        bench.committed(400)
+            harness.notify_committed(index)
+        assert harness.storage.first_index() == 1
+        harness.notify_committed(300)
+        assert harness.storage.first_index() == 101
+        db_size = 0
+        harness.notify_committed(400)
         # The newest stay, whatever they are: followers that keep up still need them.
-        assert bench.storage.first_index() == 301
-        bench.committed(500)
-        assert bench.storage.first_index() == 401
+        assert harness.storage.first_index() == 301
+        harness.notify_committed(500)
+        assert harness.storage.first_index() == 401
 
-    run(tmp_path, story, count=1000, keep=1000)
+    run_scenario(tmp_path, scenario, count=1000, keep=1000)

@@ -4,46 +4,46 @@ from __future__ import annotations
 
 import asyncio
 
-from kvorum.member.server.tasks import Tasks
-from tests.harness.loops import story
+from kvorum.member.server.tasks import TaskManager
+from tests.harness.loops import async_test
 
 
-@story
-async def test_all_timers_of_one_function_are_cancelled() -> None:
+@async_test
+async def test_all_timers_with_same_callback_are_canceled() -> None:
     loop = asyncio.get_running_loop()
     called: list[str] = []
-    tasks = Tasks(loop)
+    tasks = TaskManager(loop)
 
-    def work() -> None:
+    def record_call() -> None:
         called.append("work")
 
-    tasks.later(0, work)
-    tasks.later(0, work)
+    tasks.call_later(0, record_call)
+    tasks.call_later(0, record_call)
     tasks.cancel_timers()
-    tasks.later(0, work)  # as by a disk operation that ends while the server stops
-    after = loop.create_future()
-    loop.call_later(0, after.set_result, None)
-    await after
+    tasks.call_later(0, record_call)  # as by a disk operation that ends while the server stops
+    barrier = loop.create_future()
+    loop.call_later(0, barrier.set_result, None)
+    await barrier
     assert called == []
 
-    tasks = Tasks(loop)
-    tasks.later(0, work)
-    tasks.later(0, work)
-    after = loop.create_future()
-    loop.call_later(0, after.set_result, None)
-    await after
+    tasks = TaskManager(loop)
+    tasks.call_later(0, record_call)
+    tasks.call_later(0, record_call)
+    barrier = loop.create_future()
+    loop.call_later(0, barrier.set_result, None)
+    await barrier
     assert called == ["work", "work"]
 
 
-@story
-async def test_nothing_begins_after_the_end() -> None:
-    tasks = Tasks(asyncio.get_running_loop())
-    begun: list[str] = []
+@async_test
+async def test_tasks_spawned_after_stop_do_not_run() -> None:
+    tasks = TaskManager(asyncio.get_running_loop())
+    started: list[str] = []
 
-    async def work(name: str) -> None:
-        begun.append(name)
+    async def record_start(name: str) -> None:
+        started.append(name)
 
-    await tasks.spawn(work("before"))
+    await tasks.spawn(record_start("before"))
     await tasks.stop()
-    await asyncio.wait([tasks.spawn(work("after"))])
-    assert begun == ["before"]
+    await asyncio.wait([tasks.spawn(record_start("after"))])
+    assert started == ["before"]

@@ -13,207 +13,226 @@ from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import mvccpb
 from kvorum.common.types import LeaseID
 from kvorum.member.mvcc import reading
-from kvorum.member.mvcc.reading import LARGE
+from kvorum.member.mvcc.reading import MAX_READ_BYTES
 from kvorum.member.mvcc.store import Store
-from kvorum.member.server.kv.operations import is_read_only, is_serializable, take_apart
-from kvorum.member.server.kv.ranges import MANY
+from kvorum.member.server.kv.operations import flatten_txn, is_read_only, is_serializable
+from kvorum.member.server.kv.ranges import KEYS_PER_STEP
 from kvorum.member.server.kv.txn import (
-    Unfinished,
+    DeferredResponse,
     execute_read_txn,
     execute_write_txn,
 )
-from kvorum.member.server.kv.validate import check_txn
-from tests.harness.parts import flat
-from tests.unit.member.server.naive_kv import KEYS, Model, Refused, any_request, run_txn
-from tests.unit.member.server.server_kit import State, open_state
+from kvorum.member.server.kv.validate import validate_txn_request
+from tests.harness.parts import flatten_chunks
+from tests.unit.member.server.naive_kv import (
+    SAMPLE_KEYS,
+    KVModel,
+    TxnRejectedError,
+    generate_range_request,
+    run_txn,
+)
+from tests.unit.member.server.server_kit import StoreFixture, open_store_fixture
 
-LEASE = LeaseID(9)
+LEASE_ID = LeaseID(9)
 
 
 @pytest.fixture
-def state(tmp_path: Path) -> Iterator[State]:
+def state(tmp_path: Path) -> Iterator[StoreFixture]:
     """``v`` was put twice, at 2 and 3, the second time with a lease; ``w`` once, at 4, empty."""
-    with open_state(tmp_path) as state:
-        state.lessor.grant(LEASE, 100)
+    with open_store_fixture(tmp_path) as state:
+        state.lessor.grant(LEASE_ID, 100)
         state.store.put(b"v", b"one", LeaseID(0))
-        state.store.put(b"v", b"two", LEASE)
+        state.store.put(b"v", b"two", LEASE_ID)
         state.store.put(b"w", b"", LeaseID(0))
         yield state
 
 
 @pytest.fixture
-def store(state: State) -> Store:
+def store(state: StoreFixture) -> Store:
     return state.store
 
 
-def put(key: bytes, value: bytes = b"", **fields: object) -> pb.RequestOp:
+def put_op(key: bytes, value: bytes = b"", **fields: object) -> pb.RequestOp:
     return pb.RequestOp(request_put=pb.PutRequest(key=key, value=value, **fields))  # type: ignore[arg-type]
 
 
-def get(key: bytes, end: bytes = b"", **fields: object) -> pb.RequestOp:
+def range_op(key: bytes, end: bytes = b"", **fields: object) -> pb.RequestOp:
     request = pb.RangeRequest(key=key, range_end=end, **fields)  # type: ignore[arg-type]
     return pb.RequestOp(request_range=request)
 
 
-def delete(key: bytes, end: bytes = b"", prev_kv: bool = False) -> pb.RequestOp:
+def delete_op(key: bytes, end: bytes = b"", prev_kv: bool = False) -> pb.RequestOp:
     request = pb.DeleteRangeRequest(key=key, range_end=end, prev_kv=prev_kv)
     return pb.RequestOp(request_delete_range=request)
 
 
-def txn(
+def make_txn(
     *ops: pb.RequestOp, orelse: Iterable[pb.RequestOp] = (), **compare: object
 ) -> pb.TxnRequest:
     compares = [pb.Compare(**compare)] if compare else []  # type: ignore[arg-type]
     return pb.TxnRequest(compare=compares, success=ops, failure=orelse)
 
 
-def nest(request: pb.TxnRequest) -> pb.RequestOp:
+def nested_txn_op(request: pb.TxnRequest) -> pb.RequestOp:
     return pb.RequestOp(request_txn=request)
 
 
-def write(state: State, request: pb.TxnRequest) -> pb.TxnResponse:
-    body = execute_write_txn(state.store, take_apart(request), state.lessor.has)
+def run_write_txn(state: StoreFixture, request: pb.TxnRequest) -> pb.TxnResponse:
+    body = execute_write_txn(state.store, flatten_txn(request), state.lessor.has_lease)
     return pb.TxnResponse.FromString(body)
 
 
-def keys(store: Store) -> list[bytes]:
-    found = store.range_kvs(b"\0", b"\0").kvs
-    return [mvccpb.KeyValue.FromString(kv).key for kv in found]
+def list_keys(store: Store) -> list[bytes]:
+    kvs = store.range_kvs(b"\0", b"\0").kvs
+    return [mvccpb.KeyValue.FromString(kv).key for kv in kvs]
 
 
 # Kinds of transactions
 
 
-def test_only_ranges_make_it_read_only() -> None:
-    assert is_read_only(take_apart(pb.TxnRequest()))
-    assert is_read_only(take_apart(txn(get(b"a"), orelse=[get(b"b")])))
-    for op in (put(b"a"), delete(b"a"), nest(txn(get(b"a"))), pb.RequestOp()):
-        assert not is_read_only(take_apart(txn(op)))
-        assert not is_read_only(take_apart(txn(orelse=[get(b"a"), op])))
+def test_txn_is_read_only_only_if_all_ops_are_ranges() -> None:
+    assert is_read_only(flatten_txn(pb.TxnRequest()))
+    assert is_read_only(flatten_txn(make_txn(range_op(b"a"), orelse=[range_op(b"b")])))
+    for op in (
+        put_op(b"a"),
+        delete_op(b"a"),
+        nested_txn_op(make_txn(range_op(b"a"))),
+        pb.RequestOp(),
+    ):
+        assert not is_read_only(flatten_txn(make_txn(op)))
+        assert not is_read_only(flatten_txn(make_txn(orelse=[range_op(b"a"), op])))
 
 
-def test_one_range_that_asks_for_consensus_makes_all_do() -> None:
-    fast = get(b"a", serializable=True)
-    assert is_serializable(take_apart(pb.TxnRequest()))
-    assert is_serializable(take_apart(txn(fast, fast, orelse=[fast])))
-    assert not is_serializable(take_apart(txn(fast, orelse=[fast, get(b"a")])))
-    assert not is_serializable(take_apart(txn(fast, get(b"a"))))
+def test_any_linearizable_range_makes_txn_linearizable() -> None:
+    serializable = range_op(b"a", serializable=True)
+    assert is_serializable(flatten_txn(pb.TxnRequest()))
+    assert is_serializable(flatten_txn(make_txn(serializable, serializable, orelse=[serializable])))
+    assert not is_serializable(
+        flatten_txn(make_txn(serializable, orelse=[serializable, range_op(b"a")]))
+    )
+    assert not is_serializable(flatten_txn(make_txn(serializable, range_op(b"a"))))
 
 
 # Compares
 
-TARGETS = ["VERSION", "CREATE", "MOD", "VALUE", "LEASE"]
-FIELD = {"CREATE": "create_revision", "MOD": "mod_revision"}
+COMPARE_TARGETS = ["VERSION", "CREATE", "MOD", "VALUE", "LEASE"]
+FIELD_BY_TARGET = {"CREATE": "create_revision", "MOD": "mod_revision"}
 
 
-def compare_of(target: str, result: str, value: object, key: bytes, end: bytes = b"") -> pb.Compare:
+def make_compare(
+    target: str, result: str, value: object, key: bytes, end: bytes = b""
+) -> pb.Compare:
     compare = pb.Compare(key=key, range_end=end)
     compare.target = pb.Compare.CompareTarget.Value(target)
     compare.result = pb.Compare.CompareResult.Value(result)
-    setattr(compare, FIELD.get(target, target.lower()), value)
+    setattr(compare, FIELD_BY_TARGET.get(target, target.lower()), value)
     return compare
 
 
-def holds(store: Store, compare: pb.Compare) -> bool:
-    body = execute_read_txn(store, take_apart(pb.TxnRequest(compare=[compare])))
+def evaluate_compare(store: Store, compare: pb.Compare) -> bool:
+    body = execute_read_txn(store, flatten_txn(pb.TxnRequest(compare=[compare])))
     return pb.TxnResponse.FromString(body).succeeded
 
 
 @pytest.mark.parametrize("end", [b"", b"z", b"\0"])
-def test_a_key_that_is_missing(store: Store, end: bytes) -> None:
+def test_missing_key_compares_as_zero_except_for_value(store: Store, end: bytes) -> None:
     """Its numbers are 0; but it has no value, so that no compare of values holds."""
     for target in ("VERSION", "CREATE", "MOD", "LEASE"):
-        assert holds(store, compare_of(target, "EQUAL", 0, b"x", end))
-        assert holds(store, compare_of(target, "LESS", 1, b"x", end))
-        assert not holds(store, compare_of(target, "NOT_EQUAL", 0, b"x", end))
+        assert evaluate_compare(store, make_compare(target, "EQUAL", 0, b"x", end))
+        assert evaluate_compare(store, make_compare(target, "LESS", 1, b"x", end))
+        assert not evaluate_compare(store, make_compare(target, "NOT_EQUAL", 0, b"x", end))
     for result in ("EQUAL", "NOT_EQUAL", "GREATER", "LESS"):
         for value in (b"", b"x"):
-            assert not holds(store, compare_of("VALUE", result, value, b"x", end))
-    assert holds(store, compare_of("VALUE", "EQUAL", b"", b"w"))  # an empty value is one
+            assert not evaluate_compare(store, make_compare("VALUE", result, value, b"x", end))
+    assert evaluate_compare(
+        store, make_compare("VALUE", "EQUAL", b"", b"w")
+    )  # an empty value is one
 
 
 @pytest.mark.parametrize("end", [b"", b"w"])
-def test_long_values_are_compared_as_if_they_were_whole(store: Store, end: bytes) -> None:
+def test_long_values_compare_correctly_despite_partial_reads(store: Store, end: bytes) -> None:
     value = b"x" * 3000
     store.put(b"v", value, LeaseID(0))
     store.put(b"v\0", value, LeaseID(0))
     for committed in (False, True):
         if committed:
             store.backend.commit_now()
-        for theirs in (b"", value[:-1], value, value + b"x", value[:-1] + b"w", value[:-1] + b"y"):
-            assert holds(store, compare_of("VALUE", "EQUAL", theirs, b"v", end)) == (
-                value == theirs
+        for operand in (b"", value[:-1], value, value + b"x", value[:-1] + b"w", value[:-1] + b"y"):
+            assert evaluate_compare(store, make_compare("VALUE", "EQUAL", operand, b"v", end)) == (
+                value == operand
             )
-            assert holds(store, compare_of("VALUE", "LESS", theirs, b"v", end)) == (value < theirs)
-            assert holds(store, compare_of("VALUE", "GREATER", theirs, b"v", end)) == (
-                value > theirs
+            assert evaluate_compare(store, make_compare("VALUE", "LESS", operand, b"v", end)) == (
+                value < operand
             )
+            assert evaluate_compare(
+                store, make_compare("VALUE", "GREATER", operand, b"v", end)
+            ) == (value > operand)
 
 
 @pytest.mark.interpreted_only
-def test_compares_read_each_pair_once_and_little_of_it(
-    state: State, monkeypatch: pytest.MonkeyPatch
+def test_duplicate_compares_share_reads_and_load_only_value_prefix(
+    state: StoreFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(100):
         state.store.put(b"k%02d" % number, bytes(10_000), LeaseID(0))
-    read: list[int] = []
-    real = reading.clipped
+    read_sizes: list[int] = []
+    original = reading.truncate_record
 
-    def counting(record: bytes, most: int) -> bytes:
-        read.append(len(found := real(record, most)))
-        return found
+    def record_read_size(record: bytes, max_size: int) -> bytes:
+        read_sizes.append(len(clipped := original(record, max_size)))
+        return clipped
 
-    monkeypatch.setattr(reading, "clipped", counting)
+    monkeypatch.setattr(reading, "truncate_record", record_read_size)
     compares = [
-        compare_of("VALUE", "GREATER", b"", b"k", b"l"),
-        compare_of("CREATE", "GREATER", 0, b"k", b"l"),
-        compare_of("VALUE", "NOT_EQUAL", b"x", b"k", b"l"),
+        make_compare("VALUE", "GREATER", b"", b"k", b"l"),
+        make_compare("CREATE", "GREATER", 0, b"k", b"l"),
+        make_compare("VALUE", "NOT_EQUAL", b"x", b"k", b"l"),
     ]
     request = pb.TxnRequest(compare=compares * 50)
-    body = execute_read_txn(state.store, take_apart(request))
+    body = execute_read_txn(state.store, flatten_txn(request))
     assert pb.TxnResponse.FromString(body).succeeded
-    assert len(read) == 300
-    assert max(read) < 50
+    assert len(read_sizes) == 300
+    assert max(read_sizes) < 50
 
 
 # Checks
 
 
 @pytest.mark.parametrize(
-    ("op", "refusal"),
+    ("op", "error"),
     [
-        (get(b"v", revision=5), errors.FutureRev),
-        (get(b"v", revision=2), errors.Compacted),
-        (get(b"v", revision=-5), errors.Compacted),
-        (put(b"x", lease=8), errors.LeaseNotFound),
-        (put(b"x", ignore_value=True), errors.KeyNotFound),
-        (put(b"x", ignore_lease=True), errors.KeyNotFound),
-        (put(b"x", ignore_value=True, lease=8), errors.LeaseNotFound),
+        (range_op(b"v", revision=5), errors.FutureRev),
+        (range_op(b"v", revision=2), errors.Compacted),
+        (range_op(b"v", revision=-5), errors.Compacted),
+        (put_op(b"x", lease=8), errors.LeaseNotFound),
+        (put_op(b"x", ignore_value=True), errors.KeyNotFound),
+        (put_op(b"x", ignore_lease=True), errors.KeyNotFound),
+        (put_op(b"x", ignore_value=True, lease=8), errors.LeaseNotFound),
     ],
 )
 @pytest.mark.parametrize("depth", [0, 2])
-def test_a_refused_operation_leaves_nothing_behind(
-    state: State, op: pb.RequestOp, refusal: type[errors.EtcdError], depth: int
+def test_rejected_txn_has_no_side_effects(
+    state: StoreFixture, op: pb.RequestOp, error: type[errors.EtcdError], depth: int
 ) -> None:
     state.store.compact(3)
-    request = txn(put(b"new", b"value"), op, delete(b"v"))
+    request = make_txn(put_op(b"new", b"value"), op, delete_op(b"v"))
     for _ in range(depth):
-        request = txn(put(b"other"), nest(request))
-    with pytest.raises(refusal):
-        execute_write_txn(state.store, take_apart(request), state.lessor.has)
-    assert keys(state.store) == [b"v", b"w"]
+        request = make_txn(put_op(b"other"), nested_txn_op(request))
+    with pytest.raises(error):
+        execute_write_txn(state.store, flatten_txn(request), state.lessor.has_lease)
+    assert list_keys(state.store) == [b"v", b"w"]
     assert state.store.rev == 4
-    assert not state.store.writing
-    write(state, txn(put(b"after")))  # and the next one is carried out
+    assert not state.store.in_write_txn
+    run_write_txn(state, make_txn(put_op(b"after")))  # and the next one is carried out
     assert state.store.rev == 5
 
 
-def test_the_first_fault_is_the_answer(state: State) -> None:
-    first = txn(get(b"v", revision=99), put(b"x", lease=8))
-    second = txn(nest(txn(put(b"x", lease=8))), get(b"v", revision=99))
-    for request, refusal in ((first, errors.FutureRev), (second, errors.LeaseNotFound)):
-        with pytest.raises(refusal):
-            execute_write_txn(state.store, take_apart(request), state.lessor.has)
+def test_first_failing_op_determines_error(state: StoreFixture) -> None:
+    first = make_txn(range_op(b"v", revision=99), put_op(b"x", lease=8))
+    second = make_txn(nested_txn_op(make_txn(put_op(b"x", lease=8))), range_op(b"v", revision=99))
+    for request, error in ((first, errors.FutureRev), (second, errors.LeaseNotFound)):
+        with pytest.raises(error):
+            execute_write_txn(state.store, flatten_txn(request), state.lessor.has_lease)
 
 
 # Execution
@@ -222,133 +241,135 @@ def test_the_first_fault_is_the_answer(state: State) -> None:
 # Against the model
 
 
-class Maker:
+class RandomTxnGenerator:
     """Transactions by chance, of few keys, so that they meet."""
 
     def __init__(self, seed: int) -> None:
-        self._chance = random.Random(seed)
+        self._rng = random.Random(seed)
 
-    def txn(self, depth: int = 0) -> pb.TxnRequest:
+    def generate_valid_txn(self, depth: int = 0) -> pb.TxnRequest:
         """One that passes the check of its form."""
         while True:
-            request = self._any(depth)
+            request = self._generate_txn(depth)
             try:
-                check_txn(take_apart(request), 128)
+                validate_txn_request(flatten_txn(request), 128)
             except errors.EtcdError:
                 continue
             return request
 
-    def _any(self, depth: int) -> pb.TxnRequest:
-        chance = self._chance
+    def _generate_txn(self, depth: int) -> pb.TxnRequest:
+        rng = self._rng
         return pb.TxnRequest(
-            compare=[self._compare() for _ in range(chance.choice([0, 0, 1, 1, 2]))],
-            success=[self._op(depth) for _ in range(chance.randrange(4))],
-            failure=[self._op(depth) for _ in range(chance.randrange(4))],
+            compare=[self._generate_compare() for _ in range(rng.choice([0, 0, 1, 1, 2]))],
+            success=[self._generate_op(depth) for _ in range(rng.randrange(4))],
+            failure=[self._generate_op(depth) for _ in range(rng.randrange(4))],
         )
 
-    def _op(self, depth: int) -> pb.RequestOp:
-        chance = self._chance
-        kind = chance.choice("rppddt" if depth < 3 else "rpd")
+    def _generate_op(self, depth: int) -> pb.RequestOp:
+        rng = self._rng
+        kind = rng.choice("rppddt" if depth < 3 else "rpd")
         if kind == "t":
-            return pb.RequestOp(request_txn=self._any(depth + 1))
+            return pb.RequestOp(request_txn=self._generate_txn(depth + 1))
         if kind == "r":
-            return pb.RequestOp(request_range=any_request(chance))
+            return pb.RequestOp(request_range=generate_range_request(rng))
         if kind == "d":
-            return delete(chance.choice(KEYS), self._end(), chance.random() < 0.5)
-        return self._put()
+            return delete_op(rng.choice(SAMPLE_KEYS), self._pick_range_end(), rng.random() < 0.5)
+        return self._generate_put()
 
-    def _put(self) -> pb.RequestOp:
-        chance = self._chance
-        keeps = chance.choice([{}, {}, {"ignore_value": True}, {"ignore_lease": True}])
-        fields: dict[str, object] = {"prev_kv": chance.random() < 0.4, **keeps}
-        if "ignore_lease" not in keeps:
-            fields["lease"] = chance.choice([0, 0, 0, 0, 7, -3, 8])
-        value = b"" if "ignore_value" in keeps else bytes([chance.randrange(3)])
-        return put(chance.choice(KEYS), value, **fields)
+    def _generate_put(self) -> pb.RequestOp:
+        rng = self._rng
+        ignore_flags = rng.choice([{}, {}, {"ignore_value": True}, {"ignore_lease": True}])
+        fields: dict[str, object] = {"prev_kv": rng.random() < 0.4, **ignore_flags}
+        if "ignore_lease" not in ignore_flags:
+            fields["lease"] = rng.choice([0, 0, 0, 0, 7, -3, 8])
+        value = b"" if "ignore_value" in ignore_flags else bytes([rng.randrange(3)])
+        return put_op(rng.choice(SAMPLE_KEYS), value, **fields)
 
-    def _compare(self) -> pb.Compare:
-        chance = self._chance
-        target = chance.choice(TARGETS)
-        value: object = bytes([chance.randrange(3)])
+    def _generate_compare(self) -> pb.Compare:
+        rng = self._rng
+        target = rng.choice(COMPARE_TARGETS)
+        value: object = bytes([rng.randrange(3)])
         if target != "VALUE":
-            value = chance.choice([0, 0, 1, 2, 7, chance.randrange(1000)])
-        result = chance.choice(pb.Compare.CompareResult.keys())
-        return compare_of(target, result, value, chance.choice(KEYS), self._end())
+            value = rng.choice([0, 0, 1, 2, 7, rng.randrange(1000)])
+        result = rng.choice(pb.Compare.CompareResult.keys())
+        return make_compare(target, result, value, rng.choice(SAMPLE_KEYS), self._pick_range_end())
 
-    def _end(self) -> bytes:
-        return self._chance.choice([b"", b"", b"", b"\0", *KEYS])
+    def _pick_range_end(self) -> bytes:
+        return self._rng.choice([b"", b"", b"", b"\0", *SAMPLE_KEYS])
 
 
-def test_against_the_model(tmp_path: Path) -> None:
-    maker, model = Maker(11), Model()
-    refused = 0
-    with open_state(tmp_path) as state:
+def test_random_txns_match_model(tmp_path: Path) -> None:
+    generator, model = RandomTxnGenerator(11), KVModel()
+    rejected = 0
+    with open_store_fixture(tmp_path) as state:
         for lease in (7, -3):
             state.lessor.grant(LeaseID(lease), 100)
         for _ in range(1500):
-            request = maker.txn()
-            refused += compare_once(state, model, request)
+            request = generator.generate_valid_txn()
+            rejected += check_txn_against_model(state, model, request)
             assert state.store.rev == model.rev
-        found = state.store.range_kvs(b"\0", b"\0").kvs
-        live = model.at[model.rev]
-        assert [mvccpb.KeyValue.FromString(kv) for kv in found] == [live[k] for k in sorted(live)]
-        attached = {k for i in (7, -3) for k in flat(state.lessor.keys(LeaseID(i), 2))}
+        kvs = state.store.range_kvs(b"\0", b"\0").kvs
+        live = model.kvs_by_revision[model.rev]
+        assert [mvccpb.KeyValue.FromString(kv) for kv in kvs] == [live[k] for k in sorted(live)]
+        attached = {
+            k for i in (7, -3) for k in flatten_chunks(state.lessor.iter_key_batches(LeaseID(i), 2))
+        }
         assert attached == {key for key, kv in live.items() if kv.lease}
         assert model.rev > 200
-        assert 100 < refused < 1000
+        assert 100 < rejected < 1000
 
 
-def compare_once(state: State, model: Model, request: pb.TxnRequest) -> bool:
+def check_txn_against_model(state: StoreFixture, model: KVModel, request: pb.TxnRequest) -> bool:
     """Whether the transaction was refused, here as there."""
-    lease = state.lessor.has
+    has_lease = state.lessor.has_lease
     before = state.store.rev
     try:
-        expected = run_txn(model, request, lambda i: lease(LeaseID(i)))
-    except Refused as refusal:
-        with pytest.raises(refusal.args[0]):
-            execute_write_txn(state.store, take_apart(request), lease)
+        expected = run_txn(model, request, lambda i: has_lease(LeaseID(i)))
+    except TxnRejectedError as error:
+        with pytest.raises(error.args[0]):
+            execute_write_txn(state.store, flatten_txn(request), has_lease)
         assert state.store.rev == before
         return True
-    steps = take_apart(request)
-    assert pb.TxnResponse.FromString(execute_write_txn(state.store, steps, lease)) == expected
+    steps = flatten_txn(request)
+    assert pb.TxnResponse.FromString(execute_write_txn(state.store, steps, has_lease)) == expected
     if is_read_only(steps):
         assert pb.TxnResponse.FromString(execute_read_txn(state.store, steps)) == expected
     return False
 
 
-def test_a_lease_that_is_gone_cannot_stop_a_transaction_half_way(tmp_path: Path) -> None:
+def test_missing_lease_does_not_cause_partial_txn(tmp_path: Path) -> None:
     """etcd loads a pair whose lease is unknown, and so do we; a put may then keep that lease."""
-    with open_state(tmp_path) as state:
-        state.lessor.grant(LEASE, 100)
-        state.store.put(b"k", b"v", LEASE)
-        state.backend.delete("lease", LEASE.to_bytes(8, "big"))
-    with open_state(tmp_path) as state:
-        assert not state.lessor.has(LEASE)
+    with open_store_fixture(tmp_path) as state:
+        state.lessor.grant(LEASE_ID, 100)
+        state.store.put(b"k", b"v", LEASE_ID)
+        state.backend.delete("lease", LEASE_ID.to_bytes(8, "big"))
+    with open_store_fixture(tmp_path) as state:
+        assert not state.lessor.has_lease(LEASE_ID)
         try:
             execute_write_txn(
                 state.store,
-                take_apart(txn(put(b"a"), put(b"k", ignore_lease=True))),
-                state.lessor.has,
+                flatten_txn(make_txn(put_op(b"a"), put_op(b"k", ignore_lease=True))),
+                state.lessor.has_lease,
             )
         except errors.EtcdError:
             assert state.store.get(b"a") is None, "refused, and yet half of it was done"
-        assert not state.store.writing
+        assert not state.store.in_write_txn
 
 
 # Answers that take long
 
 
-def whole(store: Store, answer: bytes | Unfinished) -> pb.TxnResponse:
+def overwrite_and_finish_response(store: Store, result: bytes | DeferredResponse) -> pb.TxnResponse:
     """What a client gets, after others have changed everything."""
-    assert isinstance(answer, Unfinished)
-    assert answer.moment.rev == store.rev
-    write = store.write()
+    assert isinstance(result, DeferredResponse)
+    assert result.snapshot.rev == store.rev
+    write = store.begin_write()
     write.delete_range(b"\0", b"\0")
     write.put(b"k0001", b"late", LeaseID(0))
     write.end()
     while True:
         try:
-            next(answer.steps)
+            next(result.steps)
         except StopIteration as end:
             parts = end.value
             break
@@ -356,98 +377,104 @@ def whole(store: Store, answer: bytes | Unfinished) -> pb.TxnResponse:
     return pb.TxnResponse.FromString(b"".join(parts))
 
 
-def test_what_a_long_transaction_returns_is_of_its_own_moments(state: State) -> None:
+def test_deferred_response_reflects_state_at_each_op(state: StoreFixture) -> None:
     """Each range sees the writes before it, and none after it."""
     store = state.store
-    for number in range(2 * MANY):
+    for number in range(2 * KEYS_PER_STEP):
         store.put(b"k%04d" % number, b"old", LeaseID(0))
-    everything = get(b"k", b"l", limit=3, sort_target=pb.RangeRequest.VALUE)
-    request = txn(
-        everything,
-        put(b"k0000", b"new"),
-        everything,
-        nest(
-            txn(
+    range_all = range_op(b"k", b"l", limit=3, sort_target=pb.RangeRequest.VALUE)
+    request = make_txn(
+        range_all,
+        put_op(b"k0000", b"new"),
+        range_all,
+        nested_txn_op(
+            make_txn(
                 pb.RequestOp(
                     request_delete_range=pb.DeleteRangeRequest(
                         key=b"k1", range_end=b"k2", prev_kv=True
                     )
                 ),
-                get(b"k", b"l", count_only=True),
+                range_op(b"k", b"l", count_only=True),
             )
         ),
     )
-    answer = execute_write_txn(store, take_apart(request), state.lessor.has)
-    response = whole(store, answer)
+    result = execute_write_txn(store, flatten_txn(request), state.lessor.has_lease)
+    response = overwrite_and_finish_response(store, result)
     first, _, second, inner = response.responses
     assert [kv.value for kv in first.response_range.kvs] == [b"old"] * 3
     assert [kv.value for kv in second.response_range.kvs] == [b"new", b"old", b"old"]
-    assert first.response_range.count == second.response_range.count == 2 * MANY
-    deleted, left = inner.response_txn.responses
-    assert deleted.response_delete_range.deleted == MANY
-    assert [kv.value for kv in deleted.response_delete_range.prev_kvs] == [b"old"] * MANY
-    assert left.response_range.count == MANY
+    assert first.response_range.count == second.response_range.count == 2 * KEYS_PER_STEP
+    deleted, remaining = inner.response_txn.responses
+    assert deleted.response_delete_range.deleted == KEYS_PER_STEP
+    assert [kv.value for kv in deleted.response_delete_range.prev_kvs] == [b"old"] * KEYS_PER_STEP
+    assert remaining.response_range.count == KEYS_PER_STEP
 
 
-def test_many_large_values_are_read_later_however_they_are_asked_for(state: State) -> None:
+def test_reads_of_many_large_values_are_deferred_for_every_op_type(state: StoreFixture) -> None:
     """Each operation alone is small enough to be read at once."""
     store = state.store
-    value = bytes(LARGE // 4)
+    value = bytes(MAX_READ_BYTES // 4)
     for number in range(10):
         store.put(b"k%d" % number, value, LeaseID(0))
-    names = [b"k%d" % number for number in range(10)]
+    keys = [b"k%d" % number for number in range(10)]
     for ops in (
-        [get(key) for key in names],
-        [get(key, key + b"\0") for key in names],
-        [put(key, b"new", prev_kv=True) for key in names],
-        [delete(key, prev_kv=True) for key in names],
+        [range_op(key) for key in keys],
+        [range_op(key, key + b"\0") for key in keys],
+        [put_op(key, b"new", prev_kv=True) for key in keys],
+        [delete_op(key, prev_kv=True) for key in keys],
     ):
-        request = txn(put(b"a"), nest(txn(*ops)), put(b"b"))
-        expected = run_txn(model_of(store, [b"a", b"b", *names]), request, lambda lease: True)
-        answer = execute_write_txn(store, take_apart(request), state.lessor.has)
-        assert whole(store, answer) == expected
-        for key in names:
+        request = make_txn(put_op(b"a"), nested_txn_op(make_txn(*ops)), put_op(b"b"))
+        expected = run_txn(
+            build_model_from_store(store, [b"a", b"b", *keys]), request, lambda lease: True
+        )
+        result = execute_write_txn(store, flatten_txn(request), state.lessor.has_lease)
+        assert overwrite_and_finish_response(store, result) == expected
+        for key in keys:
             store.put(key, value, LeaseID(0))
 
 
 @pytest.mark.interpreted_only
-def test_only_some_ranges_are_looked_up_at_once(
-    state: State, monkeypatch: pytest.MonkeyPatch
+def test_number_of_immediate_range_lookups_is_bounded(
+    state: StoreFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """However many a transaction has, and whatever is in them."""
-    for number in range(MANY):
+    for number in range(KEYS_PER_STEP):
         state.store.put(b"k%04d" % number, b"", LeaseID(0))
-    looked_up: list[bytes] = []
-    real = state.store.index.width
+    lookups: list[bytes] = []
+    original = state.store.index.estimate_keys_to_scan
 
-    def counting(key: bytes, end: bytes) -> int:
-        looked_up.append(key)
-        return real(key, end)
+    def record_lookup(key: bytes, end: bytes) -> int:
+        lookups.append(key)
+        return original(key, end)
 
-    monkeypatch.setattr(state.store.index, "width", counting)
-    for op in (get(b"k", b"l"), get(b"k", b"l", count_only=True), get(b"x", b"y")):
-        looked_up.clear()
-        answer = execute_write_txn(
-            state.store, take_apart(txn(put(b"a"), *[op] * 2000)), state.lessor.has
+    monkeypatch.setattr(state.store.index, "estimate_keys_to_scan", record_lookup)
+    for op in (range_op(b"k", b"l"), range_op(b"k", b"l", count_only=True), range_op(b"x", b"y")):
+        lookups.clear()
+        result = execute_write_txn(
+            state.store, flatten_txn(make_txn(put_op(b"a"), *[op] * 2000)), state.lessor.has_lease
         )
-        assert isinstance(answer, Unfinished)
-        assert len(looked_up) < MANY
+        assert isinstance(result, DeferredResponse)
+        assert len(lookups) < KEYS_PER_STEP
 
 
-def model_of(store: Store, names: Iterable[bytes]) -> Model:
+def build_model_from_store(store: Store, keys: Iterable[bytes]) -> KVModel:
     """A model that has some keys as they are now, and nothing older."""
-    records = [record for name in names if (record := store.get(name)) is not None]
+    records = [record for key in keys if (record := store.get(key)) is not None]
     pairs = map(mvccpb.KeyValue.FromString, records)
-    return Model({store.rev: {kv.key: kv for kv in pairs}})
+    return KVModel({store.rev: {kv.key: kv for kv in pairs}})
 
 
 @pytest.mark.interpreted_only
-def test_nothing_is_read_where_nobody_waits(state: State, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ranges_are_skipped_when_no_response_is_needed(
+    state: StoreFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     state.store.put(b"k", b"v", LeaseID(0))
     loads: list[object] = []
     monkeypatch.setattr(state.backend, "get_revisions", loads.append)
-    request = txn(get(b"k", b"l"), put(b"a"))
-    steps = take_apart(request)
-    assert execute_write_txn(state.store, steps, state.lessor.has, answer=False) == b""
+    request = make_txn(range_op(b"k", b"l"), put_op(b"a"))
+    steps = flatten_txn(request)
+    assert (
+        execute_write_txn(state.store, steps, state.lessor.has_lease, needs_response=False) == b""
+    )
     assert not loads
     assert state.store.get(b"a") is not None

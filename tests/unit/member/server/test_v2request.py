@@ -9,39 +9,39 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb.wire import delimited, int64_field, varint
+from kvorum.common.pb.wire import encode_delimited, encode_int64_field, encode_varint
 from kvorum.common.types import MemberID
 from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.server.apply.v2request import apply_v2_request, is_v2_request
-from kvorum.member.server.consensus.request import TAGS, encode_request
-from tests.harness.buckets import DictBuckets
-from tests.unit.member.server.applier_kit import v2
+from kvorum.member.server.consensus.request import REQUEST_TAGS, encode_request
+from tests.harness.buckets import InMemoryBackend
+from tests.unit.member.server.applier_kit import encode_v2_request
 
 
 @pytest.fixture
 def cluster() -> RaftCluster:
-    cluster = RaftCluster(7, MemberID(0xAB), DictBuckets())
+    cluster = RaftCluster(7, MemberID(0xAB), InMemoryBackend())
     cluster.add(ClusterMember(MemberID(0xAB), ("http://127.0.0.1:1",)))
     return cluster
 
 
-def test_the_cluster_version(cluster: RaftCluster) -> None:
-    data = v2("/0/version", "3.5.0")
+def test_v2_request_sets_cluster_version(cluster: RaftCluster) -> None:
+    data = encode_v2_request("/0/version", "3.5.0")
     assert is_v2_request(data)
     apply_v2_request(data, cluster)
     assert cluster.version == "3.5.0"
 
 
-def test_attributes_of_a_member(cluster: RaftCluster) -> None:
+def test_v2_request_sets_member_attributes(cluster: RaftCluster) -> None:
     value = json.dumps({"name": "é1", "clientURLs": ["http://a:1", "http://b:2"]})
-    apply_v2_request(v2("/0/members/ab/attributes", value), cluster)
+    apply_v2_request(encode_v2_request("/0/members/ab/attributes", value), cluster)
     member = cluster.members[MemberID(0xAB)]
     assert (member.name, member.client_urls) == ("é1", ("http://a:1", "http://b:2"))
     assert member.peer_urls == ("http://127.0.0.1:1",)
 
 
 @pytest.mark.parametrize(
-    ("data", "why"),
+    ("data", "message"),
     [
         (b"\x08\x01\x12\x05PUT", "ends within field 2"),
         (b"\x08\x01\x12", "broken varint"),
@@ -50,25 +50,25 @@ def test_attributes_of_a_member(cluster: RaftCluster) -> None:
         (b"\x08", "broken varint"),
     ],
 )
-def test_damage(cluster: RaftCluster, data: bytes, why: str) -> None:
-    with pytest.raises(ValueError, match=why):
+def test_corrupt_v2_request_is_rejected(cluster: RaftCluster, data: bytes, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         apply_v2_request(data, cluster)
 
 
-@given(st.sampled_from(sorted(TAGS)), st.integers(1, 2**64 - 1))
-def test_no_request_of_v3_is_taken_for_one(kind: str, request_id: int) -> None:
-    assert not is_v2_request(encode_request(kind, b"\x12\x00", varint(request_id)))
+@given(st.sampled_from(sorted(REQUEST_TAGS)), st.integers(1, 2**64 - 1))
+def test_v3_request_is_never_detected_as_v2(kind: str, request_id: int) -> None:
+    assert not is_v2_request(encode_request(kind, b"\x12\x00", encode_varint(request_id)))
     old = pb.InternalRaftRequest(ID=request_id, **{kind: {}})
     assert not is_v2_request(old.SerializeToString())
 
 
 @given(st.integers(0, 2**64 - 1))
 @example(0)
-def test_every_request_of_v2_is(request_id: int) -> None:
-    assert is_v2_request(v2("/0/version", "x", request_id=request_id))
+def test_v2_request_is_detected_for_any_id(request_id: int) -> None:
+    assert is_v2_request(encode_v2_request("/0/version", "x", request_id=request_id))
 
 
-def test_an_id_alone_is_none() -> None:
+def test_request_without_method_is_not_v2() -> None:
     assert not is_v2_request(b"\x08\x01")
     assert not is_v2_request(b"")
-    assert not is_v2_request(int64_field(1, 5) + delimited(3, b"x"))
+    assert not is_v2_request(encode_int64_field(1, 5) + encode_delimited(3, b"x"))

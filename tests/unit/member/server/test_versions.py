@@ -16,73 +16,76 @@ from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.membership import Version
 from kvorum.member.raft.codec import encode_conf_change
 from kvorum.member.raft.types import ConfChange, Entry, EntryType
-from kvorum.member.server.cluster.downgrade import Downgrades
+from kvorum.member.server.cluster.downgrade import DowngradeManager
 from kvorum.member.server.cluster.storage_version import (
-    CannotMigrate,
-    migrate,
-    storage_version,
-    wanted_version,
+    StorageMigrationError,
+    detect_storage_version,
+    get_target_storage_version,
+    migrate_storage_schema,
 )
-from kvorum.member.server.cluster.versions import ClusterVersion, MemberVersions
-from kvorum.member.server.consensus.request import RequestIds, encode_request
-from tests.harness.buckets import DictBuckets
+from kvorum.member.server.cluster.versions import ClusterVersionMonitor, MemberVersionFetcher
+from kvorum.member.server.consensus.request import RequestIdGenerator, encode_request
+from tests.harness.buckets import InMemoryBackend
 from tests.unit.member.server.members_kit import (
-    ME,
-    THREE,
-    TWO,
-    Asked,
-    Bench,
-    Reply,
-    member,
-    on_a_loop,
-    url_of,
+    LOCAL_ID,
+    SECOND_ID,
+    THIRD_ID,
+    FakeResponse,
+    MembershipHarness,
+    RecordedRequest,
+    make_member,
+    make_peer_url,
+    run_in_new_loop,
 )
 
 
-class VersionBench(Bench):
-    """``releases`` are what the other members say they are."""
+class VersionHarness(MembershipHarness):
+    """``version_responses`` are what the other members say they are."""
 
-    def __init__(self, *others: MemberID) -> None:
-        super().__init__([member(ME), *(member(other) for other in others)])
+    def __init__(self, *peers: MemberID) -> None:
+        super().__init__([make_member(LOCAL_ID), *(make_member(peer) for peer in peers)])
         self.tasks: list[asyncio.Task[None]] = []
-        self.releases: dict[str, str] = {}
-        self.http.answer = self._version
-        versions = MemberVersions(self.cluster, self.http, 1.0)
-        self.version = ClusterVersion(
-            cluster=self.cluster, proposer=self.proposer, members=versions, spawn=self._spawn
+        self.version_responses: dict[str, str] = {}
+        self.http.handler = self._handle_version_request
+        versions = MemberVersionFetcher(self.cluster, self.http, 1.0)
+        self.version = ClusterVersionMonitor(
+            cluster=self.cluster,
+            proposer=self.proposer,
+            member_versions=versions,
+            spawn=self._spawn,
         )
-        self.downgrades = Downgrades(
+        self.downgrades = DowngradeManager(
             cluster=self.cluster,
             proposer=self.proposer,
             reads=self.reads,
-            members=versions,
+            member_versions=versions,
         )
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        self.tasks.append(self.loop.create_task(work))
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        self.tasks.append(self.loop.create_task(coroutine))
 
-    def _version(self, asked: Asked) -> Reply | Exception:
-        assert (asked.method, asked.path) == ("GET", "/version")
-        release = self.releases.get(asked.url)
-        if release is None:
+    def _handle_version_request(self, request: RecordedRequest) -> FakeResponse | Exception:
+        assert (request.method, request.path) == ("GET", "/version")
+        body = self.version_responses.get(request.url)
+        if body is None:
             return ConnectionRefusedError()
-        return Reply(200, release.encode())
+        return FakeResponse(200, body.encode())
 
-    def is_a(self, member: MemberID, release: str) -> None:
+    def set_peer_version(self, member: MemberID, release: str) -> None:
         document = {"etcdserver": release, "etcdcluster": "3.5.0"}
-        self.releases[url_of(member)] = json.dumps(document)
+        self.version_responses[make_peer_url(member)] = json.dumps(document)
 
-    async def decided(self) -> list[str]:
+    async def run_version_check(self) -> list[str]:
         """What is proposed for the cluster, if anything is."""
-        self.version.check()
+        self.version.update_if_needed()
         tasks, self.tasks = self.tasks, []
         await asyncio.gather(*tasks)
         return [entry.local.request.ver for entry in self.proposer.take_batch()]  # type: ignore[attr-defined]
 
-    def answer(self, error: type[EtcdError] | None = None) -> None:
+    def complete_proposal(self, error: type[EtcdError] | None = None) -> None:
         """The proposal was applied, or it failed."""
-        (proposal,) = list(self.proposer.waiting.values())
-        self.proposer.done(proposal.id)
+        (proposal,) = list(self.proposer.pending.values())
+        self.proposer.pop_pending(proposal.id)
         if error is None:
             self.cluster.set_version(proposal.request.ver)
             proposal.caller.reply(b"")
@@ -90,86 +93,86 @@ class VersionBench(Bench):
             proposal.caller.fail(error.code, error.message)
 
 
-@on_a_loop
-async def test_alone_it_decides_at_once() -> None:
-    bench = VersionBench()
-    bench.version.check()
-    assert bench.tasks == []
-    assert [e.local.request.ver for e in bench.proposer.take_batch()] == ["3.7.0"]  # type: ignore[attr-defined]
-    bench.answer()
-    assert await bench.decided() == []
+@run_in_new_loop
+async def test_single_member_proposes_version_immediately() -> None:
+    harness = VersionHarness()
+    harness.version.update_if_needed()
+    assert harness.tasks == []
+    assert [e.local.request.ver for e in harness.proposer.take_batch()] == ["3.7.0"]  # type: ignore[attr-defined]
+    harness.complete_proposal()
+    assert await harness.run_version_check() == []
 
 
-@on_a_loop
-async def test_the_oldest_member_decides() -> None:
-    bench = VersionBench(TWO, THREE)
-    bench.is_a(TWO, "3.5.1")
-    bench.is_a(THREE, "3.7.1")
-    assert await bench.decided() == ["3.5.0"]
-    bench.answer()
-    assert await bench.decided() == []
-    bench.is_a(TWO, "3.7.1")
-    assert await bench.decided() == ["3.7.0"]
-    bench.answer()
-    asked = len(bench.http.asked)
-    assert await bench.decided() == []
-    assert len(bench.http.asked) == asked  # there is nothing left to find out
+@run_in_new_loop
+async def test_cluster_version_is_lowest_member_version() -> None:
+    harness = VersionHarness(SECOND_ID, THIRD_ID)
+    harness.set_peer_version(SECOND_ID, "3.5.1")
+    harness.set_peer_version(THIRD_ID, "3.7.1")
+    assert await harness.run_version_check() == ["3.5.0"]
+    harness.complete_proposal()
+    assert await harness.run_version_check() == []
+    harness.set_peer_version(SECOND_ID, "3.7.1")
+    assert await harness.run_version_check() == ["3.7.0"]
+    harness.complete_proposal()
+    request_count = len(harness.http.requests)
+    assert await harness.run_version_check() == []
+    assert len(harness.http.requests) == request_count  # there is nothing left to find out
 
 
 @pytest.mark.parametrize("document", ["", "[]", "{}", '{"etcdserver":"x"}', "null"])
-@on_a_loop
-async def test_a_member_that_answers_nonsense(document: str) -> None:
-    bench = VersionBench(TWO)
-    bench.cluster.set_version("3.5.0")
-    bench.releases[url_of(TWO)] = document
-    assert await bench.decided() == []
+@run_in_new_loop
+async def test_malformed_version_response_blocks_upgrade(document: str) -> None:
+    harness = VersionHarness(SECOND_ID)
+    harness.cluster.set_version("3.5.0")
+    harness.version_responses[make_peer_url(SECOND_ID)] = document
+    assert await harness.run_version_check() == []
 
 
-@on_a_loop
-async def test_a_look_that_was_cut_off_is_not_the_last() -> None:
-    bench = VersionBench(TWO)
-    bench.is_a(TWO, "3.7.1")
-    bench.version.check()
+@run_in_new_loop
+async def test_version_check_still_runs_after_cancellation() -> None:
+    harness = VersionHarness(SECOND_ID)
+    harness.set_peer_version(SECOND_ID, "3.7.1")
+    harness.version.update_if_needed()
     await asyncio.sleep(0)
-    bench.tasks[0].cancel()
-    await asyncio.wait(bench.tasks)
-    bench.tasks.clear()
-    assert await bench.decided() == ["3.7.0"]
+    harness.tasks[0].cancel()
+    await asyncio.wait(harness.tasks)
+    harness.tasks.clear()
+    assert await harness.run_version_check() == ["3.7.0"]
 
 
-@on_a_loop
-async def test_a_downgrade_lowers_the_version() -> None:
-    bench = VersionBench(TWO)
-    bench.is_a(TWO, "3.7.1")
-    bench.cluster.set_version("3.7.0")
-    bench.cluster.set_downgrade(True, "3.6.0")
-    assert await bench.decided() == ["3.6.0"]
-    bench.answer()
-    assert await bench.decided() == []
-    bench.is_a(TWO, "3.6.4")
-    assert await bench.decided() == []
-    bench.cluster.set_downgrade(False, "")
-    assert await bench.decided() == []
-    bench.is_a(TWO, "3.7.1")
-    assert await bench.decided() == ["3.7.0"]
+@run_in_new_loop
+async def test_downgrade_lowers_cluster_version() -> None:
+    harness = VersionHarness(SECOND_ID)
+    harness.set_peer_version(SECOND_ID, "3.7.1")
+    harness.cluster.set_version("3.7.0")
+    harness.cluster.set_downgrade(True, "3.6.0")
+    assert await harness.run_version_check() == ["3.6.0"]
+    harness.complete_proposal()
+    assert await harness.run_version_check() == []
+    harness.set_peer_version(SECOND_ID, "3.6.4")
+    assert await harness.run_version_check() == []
+    harness.cluster.set_downgrade(False, "")
+    assert await harness.run_version_check() == []
+    harness.set_peer_version(SECOND_ID, "3.7.1")
+    assert await harness.run_version_check() == ["3.7.0"]
 
 
-@on_a_loop
-async def test_a_downgrade_that_leads_nowhere() -> None:
-    bench = VersionBench(TWO)
-    bench.is_a(TWO, "3.7.1")
-    bench.cluster.set_version("3.7.0")
-    bench.cluster.set_downgrade(True, "3.5.0")
-    assert await bench.decided() == []
-    bench.cluster.set_downgrade(True, "3.6.0")
-    assert await bench.decided() == ["3.6.0"]
+@run_in_new_loop
+async def test_invalid_downgrade_target_is_ignored() -> None:
+    harness = VersionHarness(SECOND_ID)
+    harness.set_peer_version(SECOND_ID, "3.7.1")
+    harness.cluster.set_version("3.7.0")
+    harness.cluster.set_downgrade(True, "3.5.0")
+    assert await harness.run_version_check() == []
+    harness.cluster.set_downgrade(True, "3.6.0")
+    assert await harness.run_version_check() == ["3.6.0"]
 
 
 # Downgrades
 
 
 @pytest.mark.parametrize(
-    ("target", "version", "running", "error"),
+    ("target", "version", "active_target", "error"),
     [
         ("3.6", "3.7.0", "", None),
         ("3.6.0", "3.7.0", "", None),
@@ -181,31 +184,31 @@ async def test_a_downgrade_that_leads_nowhere() -> None:
         ("six", "3.7.0", "", errors.WrongDowngradeVersionFormat),
     ],
 )
-@on_a_loop
-async def test_validation(
-    target: str, version: str, running: str, error: type[EtcdError] | None
+@run_in_new_loop
+async def test_downgrade_target_is_validated(
+    target: str, version: str, active_target: str, error: type[EtcdError] | None
 ) -> None:
-    bench = VersionBench()
+    harness = VersionHarness()
     if version:
-        bench.cluster.set_version(version)
-    if running:
-        bench.cluster.set_downgrade(True, running)
+        harness.cluster.set_version(version)
+    if active_target:
+        harness.cluster.set_downgrade(True, active_target)
     if error is None:
-        assert await bench.downgrades.validate(target) == version
+        assert await harness.downgrades.validate(target) == version
     else:
         with pytest.raises(error):
-            await bench.downgrades.validate(target)
+            await harness.downgrades.validate(target)
         with pytest.raises(error):
-            await bench.downgrades.enable(target)
-    assert bench.proposer.take_batch() == []
+            await harness.downgrades.enable(target)
+    assert harness.proposer.take_batch() == []
 
 
-@on_a_loop
-async def test_a_downgrade_is_enabled_and_cancelled() -> None:
-    bench = VersionBench()
-    bench.cluster.set_version("3.7.0")
-    task = asyncio.ensure_future(bench.downgrades.enable("3.6"))
-    (proposal,) = await bench.proposed()
+@run_in_new_loop
+async def test_downgrade_is_enabled_and_canceled() -> None:
+    harness = VersionHarness()
+    harness.cluster.set_version("3.7.0")
+    task = asyncio.ensure_future(harness.downgrades.enable("3.6"))
+    (proposal,) = await harness.wait_for_proposals()
     assert (proposal.kind, proposal.request.enabled, proposal.request.ver) == (
         "downgrade_info_set",
         True,
@@ -213,42 +216,42 @@ async def test_a_downgrade_is_enabled_and_cancelled() -> None:
     )
     proposal.caller.reply(b"")
     assert await task == "3.7.0"
-    bench.cluster.set_downgrade(True, "3.6.0")
-    task = asyncio.ensure_future(bench.downgrades.cancel())
-    (proposal,) = await bench.proposed()
+    harness.cluster.set_downgrade(True, "3.6.0")
+    task = asyncio.ensure_future(harness.downgrades.cancel())
+    (proposal,) = await harness.wait_for_proposals()
     assert proposal.request.SerializeToString() == b""
     proposal.caller.reply(b"")
     assert await task == "3.7.0"
 
 
-@on_a_loop
-async def test_without_a_leader_nothing_is_decided() -> None:
-    bench = VersionBench()
-    bench.cluster.set_version("3.7.0")
-    bench.reads.close(errors.Timeout)
-    for asking in (bench.downgrades.validate("3.6"), bench.downgrades.enable("3.6")):
+@run_in_new_loop
+async def test_downgrade_requests_time_out_without_leader() -> None:
+    harness = VersionHarness()
+    harness.cluster.set_version("3.7.0")
+    harness.reads.close(errors.Timeout)
+    for operation in (harness.downgrades.validate("3.6"), harness.downgrades.enable("3.6")):
         with pytest.raises(errors.Timeout):
-            await asking
+            await operation
 
 
-@on_a_loop
-async def test_the_leader_ends_a_downgrade_that_all_have_made() -> None:
-    bench = VersionBench(TWO)
-    bench.cluster.set_version("3.6.0")
-    await bench.downgrades.check()  # none is under way
-    assert bench.http.asked == []
-    bench.cluster.set_downgrade(True, "3.6.0")
-    bench.is_a(TWO, "3.6.4")
-    await bench.downgrades.check()
-    assert bench.proposer.take_batch() == []  # this member has not made it
-    del bench.releases[url_of(TWO)]
-    await bench.downgrades.check()
-    bench.cluster.set_downgrade(True, "3.7.0")
-    bench.is_a(TWO, "3.7.4")
-    task = asyncio.ensure_future(bench.downgrades.check())
-    (proposal,) = await bench.proposed()
-    await bench.downgrades.check()  # the first look is not over
-    assert bench.proposer.take_batch() == []
+@run_in_new_loop
+async def test_leader_ends_downgrade_when_all_members_reach_target() -> None:
+    harness = VersionHarness(SECOND_ID)
+    harness.cluster.set_version("3.6.0")
+    await harness.downgrades.finish_if_complete()  # none is under way
+    assert harness.http.requests == []
+    harness.cluster.set_downgrade(True, "3.6.0")
+    harness.set_peer_version(SECOND_ID, "3.6.4")
+    await harness.downgrades.finish_if_complete()
+    assert harness.proposer.take_batch() == []  # this member has not made it
+    del harness.version_responses[make_peer_url(SECOND_ID)]
+    await harness.downgrades.finish_if_complete()
+    harness.cluster.set_downgrade(True, "3.7.0")
+    harness.set_peer_version(SECOND_ID, "3.7.4")
+    task = asyncio.ensure_future(harness.downgrades.finish_if_complete())
+    (proposal,) = await harness.wait_for_proposals()
+    await harness.downgrades.finish_if_complete()  # the first look is not over
+    assert harness.proposer.take_batch() == []
     proposal.caller.reply(b"")
     await task
 
@@ -256,27 +259,27 @@ async def test_the_leader_ends_a_downgrade_that_all_have_made() -> None:
 # Storage
 
 
-def named(buckets: DictBuckets) -> str | None:
+def read_storage_version(buckets: InMemoryBackend) -> str | None:
     value = buckets.data.get("meta", {}).get(b"storageVersion")
     return value.decode() if value is not None else None
 
 
-def test_what_a_file_is() -> None:
-    buckets = DictBuckets()
-    assert storage_version(buckets, Term(0)) is None
-    assert storage_version(buckets, Term(2)) == (3, 5)
+def test_storage_version_is_detected_from_meta_bucket() -> None:
+    buckets = InMemoryBackend()
+    assert detect_storage_version(buckets, Term(0)) is None
+    assert detect_storage_version(buckets, Term(2)) == (3, 5)
     buckets.put("meta", b"storageVersion", b"3.6.0")
-    assert storage_version(buckets, Term(2)) == (3, 6)
+    assert detect_storage_version(buckets, Term(2)) == (3, 6)
 
 
-def test_what_it_should_be() -> None:
-    assert wanted_version(None) is None
-    assert wanted_version(Version(3, 0)) is None
-    assert wanted_version(Version(3, 5)) == (3, 5)
+def test_target_storage_version_follows_cluster_version() -> None:
+    assert get_target_storage_version(None) is None
+    assert get_target_storage_version(Version(3, 0)) is None
+    assert get_target_storage_version(Version(3, 5)) == (3, 5)
 
 
 @pytest.mark.parametrize(
-    ("current", "target", "steps", "name"),
+    ("current", "target", "steps", "stored_version"),
     [
         ((3, 5), (3, 7), [(3, 6), (3, 7)], "3.7.0"),
         ((3, 6), (3, 7), [(3, 7)], "3.7.0"),
@@ -285,16 +288,19 @@ def test_what_it_should_be() -> None:
         ((3, 7), (3, 5), [(3, 6), (3, 5)], None),
     ],
 )
-def test_migrations(
-    current: tuple[int, int], target: tuple[int, int], steps: list[Version], name: str | None
+def test_migration_steps_through_each_minor_version(
+    current: tuple[int, int],
+    target: tuple[int, int],
+    steps: list[Version],
+    stored_version: str | None,
 ) -> None:
-    buckets = DictBuckets()
-    assert migrate(buckets, Version(*current), Version(*target), []) == steps
-    assert named(buckets) == name
+    buckets = InMemoryBackend()
+    assert migrate_storage_schema(buckets, Version(*current), Version(*target), []) == steps
+    assert read_storage_version(buckets) == stored_version
 
 
 @pytest.mark.parametrize(
-    ("current", "target", "why"),
+    ("current", "target", "message"),
     [
         (None, (3, 7), "missing term information"),
         ((3, 7), (4, 0), "changing major"),
@@ -303,38 +309,51 @@ def test_migrations(
         ((3, 4), (3, 7), 'version "3.4.0" is not supported'),
     ],
 )
-def test_migrations_that_there_are_not(
-    current: tuple[int, int] | None, target: tuple[int, int], why: str
+def test_unsupported_migration_is_rejected(
+    current: tuple[int, int] | None, target: tuple[int, int], message: str
 ) -> None:
-    buckets = DictBuckets()
-    with pytest.raises(CannotMigrate, match=why):
-        migrate(buckets, Version(*current) if current else None, Version(*target), [])
-    assert named(buckets) is None
+    buckets = InMemoryBackend()
+    with pytest.raises(StorageMigrationError, match=message):
+        migrate_storage_schema(
+            buckets, Version(*current) if current else None, Version(*target), []
+        )
+    assert read_storage_version(buckets) is None
 
 
-def entry(kind: str, message: Any) -> Entry:
-    _, request_id = RequestIds(ME, 0).take()
+def make_request_entry(kind: str, message: Any) -> Entry:
+    _, request_id = RequestIdGenerator(LOCAL_ID, 0).next_with_varint()
     data = encode_request(kind, message.SerializeToString(), request_id)
     return Entry(Term(2), Index(9), EntryType.NORMAL, data)
 
 
-def test_a_log_that_the_target_does_not_know() -> None:
+def test_downgrade_fails_if_wal_has_newer_entries() -> None:
     """As etcd's own tests plant one."""
-    needs = entry("downgrade_version_test", pb.DowngradeVersionTestRequest(ver="3.7.0"))
-    with pytest.raises(CannotMigrate, match=r"WAL contains newer entries.*\(3.6.0\).*\(3.7.0\)"):
-        migrate(DictBuckets(), Version(3, 7), Version(3, 6), [needs])
-    assert migrate(DictBuckets(), Version(3, 6), Version(3, 7), [needs]) == [(3, 7)]
-    needs = entry("downgrade_version_test", pb.DowngradeVersionTestRequest(ver="nonsense"))
-    with pytest.raises(CannotMigrate):
-        migrate(DictBuckets(), Version(3, 6), Version(3, 5), [needs])
+    version_entry = make_request_entry(
+        "downgrade_version_test", pb.DowngradeVersionTestRequest(ver="3.7.0")
+    )
+    with pytest.raises(
+        StorageMigrationError, match=r"WAL contains newer entries.*\(3.6.0\).*\(3.7.0\)"
+    ):
+        migrate_storage_schema(InMemoryBackend(), Version(3, 7), Version(3, 6), [version_entry])
+    assert migrate_storage_schema(
+        InMemoryBackend(), Version(3, 6), Version(3, 7), [version_entry]
+    ) == [(3, 7)]
+    version_entry = make_request_entry(
+        "downgrade_version_test", pb.DowngradeVersionTestRequest(ver="nonsense")
+    )
+    with pytest.raises(StorageMigrationError):
+        migrate_storage_schema(InMemoryBackend(), Version(3, 6), Version(3, 5), [version_entry])
 
 
-def test_a_log_that_every_target_knows() -> None:
+def test_downgrade_succeeds_if_wal_is_compatible() -> None:
     v2 = b"\x08\x07\x12\x03PUT\x1a\x0a/0/version"
     log = [
         Entry(Term(2), Index(5), EntryType.NORMAL, b""),
         Entry(Term(2), Index(6), EntryType.NORMAL, v2),
-        Entry(Term(2), Index(7), *encode_conf_change(ConfChange(node_id=ME))),
-        entry("put", pb.PutRequest(key=b"k")),
+        Entry(Term(2), Index(7), *encode_conf_change(ConfChange(node_id=LOCAL_ID))),
+        make_request_entry("put", pb.PutRequest(key=b"k")),
     ]
-    assert migrate(DictBuckets(), Version(3, 7), Version(3, 5), log) == [(3, 6), (3, 5)]
+    assert migrate_storage_schema(InMemoryBackend(), Version(3, 7), Version(3, 5), log) == [
+        (3, 6),
+        (3, 5),
+    ]

@@ -7,82 +7,88 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.bolt.errors import BoltLocked
-from kvorum.common.bolt.reader import BoltFile, Damage
+from kvorum.common.bolt.errors import BoltLockedError
+from kvorum.common.bolt.reader import BoltFile, CorruptKeyRange
 from kvorum.member.backend import Bucket
 from kvorum.member.snap import bolt_edit
-from kvorum.member.snap.bolt_edit import change_bolt
-from kvorum.member.snap.bolt_writer import write_buckets
+from kvorum.member.snap.bolt_edit import update_bolt_buckets
+from kvorum.member.snap.bolt_writer import write_bolt_file
 
-KEYS = [(b"%06d" % i, b"v" * 100) for i in range(2000)]
+KEY_BUCKET_ITEMS = [(b"%06d" % i, b"v" * 100) for i in range(2000)]
 
 
 @pytest.fixture
-def path(tmp_path: Path) -> Path:
-    write_buckets(tmp_path / "db", {b"key": [KEYS], b"meta": [[(b"a", b"1"), (b"b", b"2")]]})
+def bolt_path(tmp_path: Path) -> Path:
+    write_bolt_file(
+        tmp_path / "db", {b"key": [KEY_BUCKET_ITEMS], b"meta": [[(b"a", b"1"), (b"b", b"2")]]}
+    )
     return tmp_path / "db"
 
 
-def content(path: Path) -> dict[bytes, dict[bytes, bytes]]:
+def read_buckets(path: Path) -> dict[bytes, dict[bytes, bytes]]:
     with BoltFile(path) as file:
         return {name: dict(file.items(name)) for name in file.buckets()}
 
 
-def test_changes_again_and_again(path: Path) -> None:
+def test_repeated_edits_accumulate(bolt_path: Path) -> None:
     for number in range(5):
-        change_bolt(path, {Bucket.META: {b"a": b"%d" % number, b"b": None, b"c": bytes(9000)}})
-        change_bolt(path, {Bucket.AUTH: {b"%d" % number: b"x"}})
-    found = content(path)
-    assert found[b"key"] == dict(KEYS)
-    assert found[b"meta"] == {b"a": b"4", b"c": bytes(9000)}
-    assert found[b"auth"] == {b"%d" % number: b"x" for number in range(5)}
-    with BoltFile(path) as file:
+        update_bolt_buckets(
+            bolt_path, {Bucket.META: {b"a": b"%d" % number, b"b": None, b"c": bytes(9000)}}
+        )
+        update_bolt_buckets(bolt_path, {Bucket.AUTH: {b"%d" % number: b"x"}})
+    buckets = read_buckets(bolt_path)
+    assert buckets[b"key"] == dict(KEY_BUCKET_ITEMS)
+    assert buckets[b"meta"] == {b"a": b"4", b"c": bytes(9000)}
+    assert buckets[b"auth"] == {b"%d" % number: b"x" for number in range(5)}
+    with BoltFile(bolt_path) as file:
         assert file.size >= file.db_size
 
 
-@pytest.mark.parametrize("writes", range(4))
-def test_a_change_is_made_whole_or_not_at_all(
-    path: Path, monkeypatch: pytest.MonkeyPatch, writes: int
+@pytest.mark.parametrize("completed_steps", range(4))
+def test_edit_is_atomic(
+    bolt_path: Path, monkeypatch: pytest.MonkeyPatch, completed_steps: int
 ) -> None:
     """It is cut off after each of its steps: pages written, synced, meta written, synced."""
-    before = content(path)
-    left = writes
+    before = read_buckets(bolt_path)
+    remaining = completed_steps
 
-    class Killed(Exception):
+    class SimulatedCrashError(Exception):
         pass
 
-    def step(real: object) -> object:
-        def run(*args: object) -> object:
-            nonlocal left
-            if left == 0:
-                raise Killed
-            left -= 1
-            return real(*args)  # type: ignore[operator]
+    def add_crash_point(function: object) -> object:
+        def wrapper(*args: object) -> object:
+            nonlocal remaining
+            if remaining == 0:
+                raise SimulatedCrashError
+            remaining -= 1
+            return function(*args)  # type: ignore[operator]
 
-        return run
+        return wrapper
 
-    monkeypatch.setattr(bolt_edit, "_write", step(bolt_edit._write))
-    monkeypatch.setattr(os, "fsync", step(os.fsync))
-    with pytest.raises(Killed):
-        change_bolt(path, {Bucket.META: {b"a": b"new"}})
+    monkeypatch.setattr(bolt_edit, "_pwrite_all", add_crash_point(bolt_edit._pwrite_all))
+    monkeypatch.setattr(os, "fsync", add_crash_point(os.fsync))
+    with pytest.raises(SimulatedCrashError):
+        update_bolt_buckets(bolt_path, {Bucket.META: {b"a": b"new"}})
     monkeypatch.undo()
     after = before | {b"meta": {b"a": b"new", b"b": b"2"}}
-    assert content(path) == (after if writes == 3 else before)
+    assert read_buckets(bolt_path) == (after if completed_steps == 3 else before)
 
 
-def test_a_file_in_use_is_not_changed(path: Path) -> None:
-    with BoltFile(path), pytest.raises(BoltLocked):
-        change_bolt(path, {Bucket.META: {b"a": b"new"}})
+def test_locked_file_is_not_edited(bolt_path: Path) -> None:
+    with BoltFile(bolt_path), pytest.raises(BoltLockedError):
+        update_bolt_buckets(bolt_path, {Bucket.META: {b"a": b"new"}})
 
 
-def test_what_is_sound_is_read_past_the_damage(path: Path) -> None:
-    with path.open("r+b") as file:
+def test_salvage_reads_intact_items_around_corruption(bolt_path: Path) -> None:
+    with bolt_path.open("r+b") as file:
         file.seek(10 * 4096)
         file.write(b"\xff" * 20)
-    with BoltFile(path) as file:
-        parts = list(file.salvage(b"key"))
-    (damage,) = (part for part in parts if isinstance(part, Damage))
-    read = [item for part in parts if not isinstance(part, Damage) for item in part]
-    assert damage.end is not None
-    assert read == [item for item in KEYS if not damage.first <= item[0] < damage.end]
-    assert 0 < len(KEYS) - len(read) < 100
+    with BoltFile(bolt_path) as file:
+        parts = list(file.salvage_bucket(b"key"))
+    (corrupt_range,) = (part for part in parts if isinstance(part, CorruptKeyRange))
+    salvaged = [item for part in parts if not isinstance(part, CorruptKeyRange) for item in part]
+    assert corrupt_range.end is not None
+    assert salvaged == [
+        item for item in KEY_BUCKET_ITEMS if not corrupt_range.first <= item[0] < corrupt_range.end
+    ]
+    assert 0 < len(KEY_BUCKET_ITEMS) - len(salvaged) < 100

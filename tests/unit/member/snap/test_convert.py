@@ -13,77 +13,81 @@ import pytest
 from kvorum.common.bolt.errors import BoltError
 from kvorum.member.backend import Backend, Bucket
 from kvorum.member.snap import convert
-from kvorum.member.snap.bolt_writer import write_buckets
-from kvorum.member.snap.convert import convert_bolt, remove_partial
+from kvorum.member.snap.bolt_writer import write_bolt_file
+from kvorum.member.snap.convert import convert_bolt_to_backend, remove_partial_database
 
-REVISIONS = [(i.to_bytes(8, "big") + b"_" + bytes(8), b"record %d" % i) for i in range(5000)]
-CONTENT = {
+REVISION_RECORDS = [(i.to_bytes(8, "big") + b"_" + bytes(8), b"record %d" % i) for i in range(5000)]
+BUCKET_CONTENTS = {
     Bucket.AUTH_ROLES: [(bytes([i]) * 700, b"role") for i in range(1, 9)],
-    Bucket.KEY: [*REVISIONS, (bytes([1] * 8) + b"_" + bytes(8) + b"t", b"gone")],
+    Bucket.KEY: [*REVISION_RECORDS, (bytes([1] * 8) + b"_" + bytes(8) + b"t", b"gone")],
     Bucket.LEASE: [],
     Bucket.META: [(b"consistent_index", (42).to_bytes(8, "big"))],
 }
-ENTRIES = sum(map(len, CONTENT.values()))
+ENTRY_COUNT = sum(map(len, BUCKET_CONTENTS.values()))
 
 
-def write_bolt(path: Path, content: dict[Bucket, list[tuple[bytes, bytes]]] = CONTENT) -> Path:
-    write_buckets(path, {bucket.encode(): [items] for bucket, items in content.items()})
+def write_bolt(
+    path: Path, content: dict[Bucket, list[tuple[bytes, bytes]]] = BUCKET_CONTENTS
+) -> Path:
+    write_bolt_file(path, {bucket.encode(): [items] for bucket, items in content.items()})
     return path
 
 
-def content_of(path: Path) -> dict[Bucket, list[tuple[bytes, bytes]]]:
+def read_buckets(path: Path) -> dict[Bucket, list[tuple[bytes, bytes]]]:
     backend = Backend(path)
     try:
-        return {bucket: backend.range(bucket, b"", None) for bucket in CONTENT}
+        return {bucket: backend.range(bucket, b"", None) for bucket in BUCKET_CONTENTS}
     finally:
         backend.close()
 
 
-def test_everything_is_converted(tmp_path: Path) -> None:
+def test_all_buckets_are_converted(tmp_path: Path) -> None:
     source = write_bolt(tmp_path / "db")
     before = source.read_bytes()
-    assert convert_bolt(source, tmp_path / "new") == ENTRIES
+    assert convert_bolt_to_backend(source, tmp_path / "new") == ENTRY_COUNT
     assert source.read_bytes() == before
     assert sorted(p.name for p in tmp_path.iterdir()) == ["db", "new"]
-    assert content_of(tmp_path / "new") == CONTENT
+    assert read_buckets(tmp_path / "new") == BUCKET_CONTENTS
 
 
-def test_who_is_told_can_end_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    class Enough(Exception): ...
+def test_progress_callback_can_abort_conversion(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class AbortError(Exception): ...
 
-    def enough(done: int, total: int) -> None:
-        raise Enough
+    def abort_conversion(done: int, total: int) -> None:
+        raise AbortError
 
-    monkeypatch.setattr(convert, "PROGRESS_PAGES", 8)
+    monkeypatch.setattr(convert, "PROGRESS_INTERVAL_PAGES", 8)
     source = write_bolt(tmp_path / "db")
-    with pytest.raises(Enough):
-        convert_bolt(source, tmp_path / "new", enough)
+    with pytest.raises(AbortError):
+        convert_bolt_to_backend(source, tmp_path / "new", abort_conversion)
     assert list(tmp_path.iterdir()) == [source]
 
 
-@pytest.mark.parametrize("place", [0.3, 0.6, 0.97])
-def test_a_file_that_is_cut_off(tmp_path: Path, place: float) -> None:
+@pytest.mark.parametrize("fraction", [0.3, 0.6, 0.97])
+def test_truncated_source_is_rejected(tmp_path: Path, fraction: float) -> None:
     source = write_bolt(tmp_path / "db")
-    os.truncate(source, int(source.stat().st_size * place))
+    os.truncate(source, int(source.stat().st_size * fraction))
     with pytest.raises(BoltError, match="the file has only"):
-        convert_bolt(source, tmp_path / "new")
+        convert_bolt_to_backend(source, tmp_path / "new")
     assert list(tmp_path.iterdir()) == [source]
 
 
-@pytest.mark.parametrize("place", [0.2, 0.5, 0.9])
-def test_a_page_that_is_spoilt(tmp_path: Path, place: float) -> None:
+@pytest.mark.parametrize("fraction", [0.2, 0.5, 0.9])
+def test_corrupt_page_aborts_conversion(tmp_path: Path, fraction: float) -> None:
     """Found when the reading gets there, with half of the file converted."""
     source = write_bolt(tmp_path / "db")
-    page = int(source.stat().st_size * place) // 4096
+    page = int(source.stat().st_size * fraction) // 4096
     with source.open("r+b") as file:
         file.seek(4096 * page)
         file.write(b"\xff" * 64)
     with pytest.raises(BoltError, match=f"page {page}"):
-        convert_bolt(source, tmp_path / "new")
+        convert_bolt_to_backend(source, tmp_path / "new")
     assert list(tmp_path.iterdir()) == [source]
 
 
-_WAITING = """
+_PAUSING_CONVERSION_SCRIPT = """
 import sys
 from pathlib import Path
 from kvorum.member.backend import bulk
@@ -99,13 +103,13 @@ convert.convert_bolt(Path(sys.argv[1]), Path(sys.argv[2]), wait)
 """
 
 
-def test_a_kill_in_the_middle(tmp_path: Path) -> None:
+def test_killed_conversion_can_be_cleaned_up_and_retried(tmp_path: Path) -> None:
     """What is left is no database to anybody, and goes away."""
     source = write_bolt(tmp_path / "db")
     before = source.read_bytes()
     target = tmp_path / "new"
     process = subprocess.Popen(
-        [sys.executable, "-c", _WAITING, str(source), str(target)],
+        [sys.executable, "-c", _PAUSING_CONVERSION_SCRIPT, str(source), str(target)],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
     )
@@ -121,7 +125,7 @@ def test_a_kill_in_the_middle(tmp_path: Path) -> None:
     process.stdout.close()
     assert target.stat().st_size > 10_000
     assert source.read_bytes() == before
-    remove_partial(target)
+    remove_partial_database(target)
     assert list(tmp_path.iterdir()) == [source]
-    assert convert_bolt(source, target) == ENTRIES
-    assert content_of(target) == CONTENT
+    assert convert_bolt_to_backend(source, target) == ENTRY_COUNT
+    assert read_buckets(target) == BUCKET_CONTENTS

@@ -12,29 +12,29 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvorum.member.backend import Backend, Bucket, ReadView, ViewLostError
-from kvorum.member.backend.bucket import INDEX_OWNER
+from kvorum.member.backend import Backend, Bucket, ReadView, ViewClosedError
+from kvorum.member.backend.bucket import INDEX_OWNER_KEY
 from kvorum.member.backend.bulk import write_database
 from kvorum.member.snap import bolt_export
-from kvorum.member.snap.bolt_export import BoltExport
-from kvorum.member.snap.bolt_writer import write_buckets
-from tests.unit.member.snap.bolt_layout import read_bolt
+from kvorum.member.snap.bolt_export import BoltExporter
+from kvorum.member.snap.bolt_writer import write_bolt_file
+from tests.unit.member.snap.bolt_layout import parse_bolt_file
 
-Content = dict[Bucket, dict[bytes, bytes]]
+BucketContents = dict[Bucket, dict[bytes, bytes]]
 
 # Hypothesis also tries constants from the source, and exports leave out this key of ours.
-keys = st.binary(min_size=1, max_size=30).filter(lambda key: key != INDEX_OWNER)
-contents = st.dictionaries(
-    st.sampled_from(Bucket), st.dictionaries(keys, st.binary(max_size=2000), max_size=60)
+key_strategy = st.binary(min_size=1, max_size=30).filter(lambda key: key != INDEX_OWNER_KEY)
+content_strategy = st.dictionaries(
+    st.sampled_from(Bucket), st.dictionaries(key_strategy, st.binary(max_size=2000), max_size=60)
 )
 
 
-def large() -> Content:
+def make_large_content() -> BucketContents:
     """Three levels of branches, values longer than a page, keys longer than LMDB's."""
-    draw = random.Random(5)
-    revisions = {i.to_bytes(8, "big") + b"_" + bytes(8): draw.randbytes(60) for i in range(9000)}
+    rng = random.Random(5)
+    revisions = {i.to_bytes(8, "big") + b"_" + bytes(8): rng.randbytes(60) for i in range(9000)}
     for key in list(revisions)[2000:2100]:
-        revisions[key] = draw.randbytes(20_000)
+        revisions[key] = rng.randbytes(20_000)
     return {
         Bucket.KEY: revisions,
         Bucket.AUTH_USERS: {bytes([i]) * 600: b"user" for i in range(1, 200)},
@@ -42,65 +42,65 @@ def large() -> Content:
     }
 
 
-def view_of(path: Path, content: Content) -> tuple[Backend, ReadView]:
+def create_backend_and_view(path: Path, content: BucketContents) -> tuple[Backend, ReadView]:
     batches = [(bucket, sorted(items.items())) for bucket, items in content.items()]
     write_database(path, batches)
     backend = Backend(path)
     return backend, backend.read_view()
 
 
-def exported(path: Path, content: Content, *, page_size: int) -> bytes:
-    backend, view = view_of(path, content)
+def export_to_bytes(path: Path, content: BucketContents, *, page_size: int) -> bytes:
+    backend, view = create_backend_and_view(path, content)
     with view:
-        export = BoltExport(view, page_size=page_size, nap=lambda: None)
+        export = BoltExporter(view, page_size=page_size, yield_gil=lambda: None)
         size = export.size
-        data = b"".join(export.pieces())
+        data = b"".join(export.iter_chunks())
     backend.close()
     assert len(data) == size
     return data
 
 
-def check(folder: Path, content: Content, page_size: int) -> None:
-    data = exported(folder / "kvorum.mdb", content, page_size=page_size)
+def assert_export_matches_writer(directory: Path, content: BucketContents, page_size: int) -> None:
+    data = export_to_bytes(directory / "kvorum.mdb", content, page_size=page_size)
     buckets = {b.encode(): [sorted(content.get(b, {}).items())] for b in sorted(Bucket)}
-    write_buckets(folder / "db", buckets, page_size=page_size)
-    assert data == (folder / "db").read_bytes()
-    assert read_bolt(folder / "db") == {b.encode(): content.get(b, {}) for b in Bucket}
+    write_bolt_file(directory / "db", buckets, page_size=page_size)
+    assert data == (directory / "db").read_bytes()
+    assert parse_bolt_file(directory / "db") == {b.encode(): content.get(b, {}) for b in Bucket}
 
 
 @settings(max_examples=25)
-@given(contents, st.sampled_from([1024, 4096]))
+@given(content_strategy, st.sampled_from([1024, 4096]))
 @pytest.mark.slow
-def test_it_is_the_file_that_is_written_from_the_same_items(
-    tmp_path_factory: pytest.TempPathFactory, content: Content, page_size: int
+def test_export_matches_file_written_from_same_items(
+    tmp_path_factory: pytest.TempPathFactory, content: BucketContents, page_size: int
 ) -> None:
-    check(tmp_path_factory.mktemp("export"), content, page_size)
+    assert_export_matches_writer(tmp_path_factory.mktemp("export"), content, page_size)
 
 
-def test_the_interpreter_is_left_to_others_now_and_then(tmp_path: Path) -> None:
-    naps: list[None] = []
-    backend, view = view_of(tmp_path / "kvorum.mdb", large())
+def test_export_releases_gil_periodically(tmp_path: Path) -> None:
+    pauses: list[None] = []
+    backend, view = create_backend_and_view(tmp_path / "kvorum.mdb", make_large_content())
     with view:
-        export = BoltExport(view, nap=lambda: naps.append(None))
-        counted = len(naps)
-        for _ in export.pieces():
+        export = BoltExporter(view, yield_gil=lambda: pauses.append(None))
+        sizing_pauses = len(pauses)
+        for _ in export.iter_chunks():
             pass
     backend.close()
-    assert counted >= 9200 / bolt_export.CHUNK
-    assert len(naps) == 2 * counted
+    assert sizing_pauses >= 9200 / bolt_export.ITEMS_PER_BATCH
+    assert len(pauses) == 2 * sizing_pauses
 
 
-def test_a_view_that_is_lost(tmp_path: Path) -> None:
-    backend, view = view_of(tmp_path / "kvorum.mdb", large())
-    pieces: Iterator[bytes] = BoltExport(view, nap=lambda: None).pieces()
-    next(pieces)
+def test_export_fails_if_view_is_closed(tmp_path: Path) -> None:
+    backend, view = create_backend_and_view(tmp_path / "kvorum.mdb", make_large_content())
+    chunks: Iterator[bytes] = BoltExporter(view, yield_gil=lambda: None).iter_chunks()
+    next(chunks)
     view.close()
-    with pytest.raises(ViewLostError):
-        list(pieces)
+    with pytest.raises(ViewClosedError):
+        list(chunks)
     backend.close()
 
 
-_MEASURED = """
+_MEASURE_MEMORY_SCRIPT = """
 import sys
 from pathlib import Path
 from kvorum.member.backend import Backend
@@ -129,9 +129,12 @@ def test_memory_does_not_grow_with_the_database(tmp_path: Path, value_size: int)
     write_database(
         path, ((Bucket.KEY, [(i.to_bytes(8, "big") + b"_" + bytes(8), value)]) for i in revisions)
     )
-    done = subprocess.run(
-        [sys.executable, "-c", _MEASURED, str(path)], capture_output=True, text=True, check=True
+    result = subprocess.run(
+        [sys.executable, "-c", _MEASURE_MEMORY_SCRIPT, str(path)],
+        capture_output=True,
+        text=True,
+        check=True,
     )
-    size, extra = map(int, done.stdout.split())
+    size, extra_kib = map(int, result.stdout.split())
     assert size > 150 << 20
-    assert extra < 50 << 10
+    assert extra_kib < 50 << 10

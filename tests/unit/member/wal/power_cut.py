@@ -12,21 +12,21 @@ from typing import Any, NamedTuple
 
 import pytest
 
-SECTOR = 512
+SECTOR_BYTES = 512
 
 
-class PowerCut(BaseException):
+class SimulatedPowerLoss(BaseException):
     """Not an `Exception`, so that nothing on the way cleans up."""
 
 
-class Unsynced(NamedTuple):
+class UnsyncedWrite(NamedTuple):
     path: Path
     offset: int
     before: bytes
     after: bytes
 
 
-class Disk:
+class PowerLossDisk:
     """Watches the calls of this thread that change a disk and remembers what may be lost.
 
     What was written since a file's last sync may be there in part, sector by sector; a rename may
@@ -34,79 +34,79 @@ class Disk:
     """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, steps: int) -> None:
-        self.left = steps
+        self.remaining_steps = steps
         self._thread = threading.get_ident()
-        self._unsynced: list[Unsynced] = []
+        self._unsynced: list[UnsyncedWrite] = []
         self._renames: list[tuple[Path, Path]] = []
-        self._real: dict[str, Callable[..., Any]] = {}
+        self._originals: dict[str, Callable[..., Any]] = {}
         self._patch = monkeypatch
         for name in ("pwrite", "ftruncate", "fdatasync", "fsync", "rename", "posix_fallocate"):
-            self._watch(name)
+            self._intercept_syscall(name)
 
-    def _watch(self, name: str) -> None:
-        real = self._real[name] = getattr(os, name)
-        note = getattr(self, f"_note_{name}", None)
+    def _intercept_syscall(self, name: str) -> None:
+        original = self._originals[name] = getattr(os, name)
+        record = getattr(self, f"_note_{name}", None)
 
-        def step(*args: Any) -> Any:
+        def wrapper(*args: Any) -> Any:
             if threading.get_ident() != self._thread:
-                return real(*args)
-            if self.left == 0:
-                raise PowerCut
-            self.left -= 1
-            if note is not None:
-                note(*args)
-            return real(*args)
+                return original(*args)
+            if self.remaining_steps == 0:
+                raise SimulatedPowerLoss
+            self.remaining_steps -= 1
+            if record is not None:
+                record(*args)
+            return original(*args)
 
-        self._patch.setattr(os, name, step)
+        self._patch.setattr(os, name, wrapper)
 
-    def off(self) -> None:
-        for name, real in self._real.items():
-            self._patch.setattr(os, name, real)
+    def restore_syscalls(self) -> None:
+        for name, original in self._originals.items():
+            self._patch.setattr(os, name, original)
 
-    def _note_pwrite(self, fd: int, data: bytes, offset: int) -> None:
+    def _record_pwrite(self, fd: int, data: bytes, offset: int) -> None:
         before = os.pread(fd, len(data), offset)
         before += bytes(len(data) - len(before))
-        self._unsynced.append(Unsynced(_path(fd), offset, before, data))
+        self._unsynced.append(UnsyncedWrite(_get_fd_path(fd), offset, before, data))
 
-    def _note_fdatasync(self, fd: int) -> None:
-        path = _path(fd)
-        self._unsynced = [each for each in self._unsynced if each.path != path]
+    def _record_fdatasync(self, fd: int) -> None:
+        path = _get_fd_path(fd)
+        self._unsynced = [write for write in self._unsynced if write.path != path]
 
-    def _note_fsync(self, fd: int) -> None:
-        self._note_fdatasync(fd)
-        path = _path(fd)
-        self._renames = [each for each in self._renames if each[1].parent != path]
+    def _record_fsync(self, fd: int) -> None:
+        self._record_fdatasync(fd)
+        path = _get_fd_path(fd)
+        self._renames = [rename for rename in self._renames if rename[1].parent != path]
 
-    def _note_rename(self, source: Path, target: Path) -> None:
+    def _record_rename(self, source: Path, target: Path) -> None:
         self._renames.append((Path(source), Path(target)))
-        for i, each in enumerate(self._unsynced):
-            if each.path == source:
-                self._unsynced[i] = each._replace(path=Path(target))
+        for i, write in enumerate(self._unsynced):
+            if write.path == source:
+                self._unsynced[i] = write._replace(path=Path(target))
 
-    def after_the_cut(self, root: Path, copy: Path, seed: int | None) -> None:
+    def copy_surviving_files(self, root: Path, copy: Path, seed: int | None) -> None:
         """What is on disk when the power is back: all of it for seed None, else a part."""
         shutil.copytree(root, copy)
         if seed is None:
             return
-        draw = random.Random(seed)
-        for each in self._unsynced:
-            _lose_sectors(copy / each.path.relative_to(root), each, draw)
+        rng = random.Random(seed)
+        for write in self._unsynced:
+            _revert_random_sectors(copy / write.path.relative_to(root), write, rng)
         for source, target in reversed(self._renames):
-            if draw.random() < 0.5:
+            if rng.random() < 0.5:
                 (copy / target.relative_to(root)).rename(copy / source.relative_to(root))
 
 
-def _lose_sectors(path: Path, write: Unsynced, draw: random.Random) -> None:
+def _revert_random_sectors(path: Path, write: UnsyncedWrite, rng: random.Random) -> None:
     content = bytearray(path.read_bytes())
-    share = draw.random()
-    at = 0
-    while at < len(write.after):
-        end = min(at + SECTOR - (write.offset + at) % SECTOR, len(write.after))
-        if draw.random() < share:
-            content[write.offset + at : write.offset + end] = write.before[at:end]
-        at = end
+    loss_rate = rng.random()
+    start = 0
+    while start < len(write.after):
+        end = min(start + SECTOR_BYTES - (write.offset + start) % SECTOR_BYTES, len(write.after))
+        if rng.random() < loss_rate:
+            content[write.offset + start : write.offset + end] = write.before[start:end]
+        start = end
     path.write_bytes(content)
 
 
-def _path(fd: int) -> Path:
+def _get_fd_path(fd: int) -> Path:
     return Path(os.readlink(f"/proc/self/fd/{fd}"))

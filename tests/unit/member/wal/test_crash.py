@@ -14,152 +14,156 @@ import pytest
 from kvorum.member.raft.types import ConfState, Entry, EntryType, HardState
 from kvorum.member.wal.errors import WALError
 from kvorum.member.wal.log import WAL, open_log
-from kvorum.member.wal.names import exists
+from kvorum.member.wal.names import wal_exists
 from kvorum.member.wal.reading import read_log
 from kvorum.member.wal.snapshot import SnapshotRecord
 from tests.unit.member.wal import wal_layout
-from tests.unit.member.wal.power_cut import Disk, PowerCut
+from tests.unit.member.wal.power_cut import PowerLossDisk, SimulatedPowerLoss
 
-SEGMENT = 3000
-SEEDS = (None, 1, 2)
+SEGMENT_BYTES = 3000
+DATA_LOSS_SEEDS = (None, 1, 2)
 
 
-def story(log: WAL, promised: list[int]) -> None:
+def run_write_workload(log: WAL, synced_index: list[int]) -> None:
     """Batches ahead of the writes, commits alone, a snapshot, several cuts."""
     index = 0
-    for turn in range(8):
+    for iteration in range(8):
         batches = []
-        for size in (10, 700 + 90 * turn):
+        for size in (10, 700 + 90 * iteration):
             index += 1
-            state = HardState(1 + turn // 5, 1, index - 1)
+            state = HardState(1 + iteration // 5, 1, index - 1)
             batches.append(log.encode(state, [Entry(1, index, EntryType.NORMAL, b"x" * size)]))
-        log.write_all(batches[:1] if turn % 2 else batches)
-        if turn % 2:
+        log.write_all(batches[:1] if iteration % 2 else batches)
+        if iteration % 2:
             log.write(batches[1])
-        promised[0] = index
-        log.write(log.encode(HardState(1 + turn // 5, 1, index), []))
-        if turn == 6:
+        synced_index[0] = index
+        log.write(log.encode(HardState(1 + iteration // 5, 1, index), []))
+        if iteration == 6:
             log.write(log.encode_snapshot(SnapshotRecord(index, 1, ConfState((1,)))))
 
 
-def check_and_go_on(directory: Path, promised: int) -> None:
-    log, result = open_log(directory, segment_size=SEGMENT)
+def verify_and_append(directory: Path, synced_index: int) -> None:
+    log, result = open_log(directory, segment_size=SEGMENT_BYTES)
     indexes = [entry.index for entry in result.entries]
     assert indexes == list(range(1, len(indexes) + 1))
-    assert len(indexes) >= promised, "a promise was lost"
-    following = len(indexes) + 1
-    for index in (following, following + 1):
-        log.write(log.encode(None, [Entry(9, index, EntryType.NORMAL, b"y" * SEGMENT)]))
+    assert len(indexes) >= synced_index, "a promise was lost"
+    next_index = len(indexes) + 1
+    for index in (next_index, next_index + 1):
+        log.write(log.encode(None, [Entry(9, index, EntryType.NORMAL, b"y" * SEGMENT_BYTES)]))
     log.close()
-    wal_layout.check_log(directory)
-    assert len(read_log(directory).entries) == following + 1
+    wal_layout.parse_and_verify_wal(directory)
+    assert len(read_log(directory).entries) == next_index + 1
 
 
 @pytest.mark.slow
-def test_a_power_cut_while_appending(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wal_survives_power_loss_while_appending(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     steps = 0
     finished = False
     while not finished:
         root = tmp_path / str(steps)
         root.mkdir()
-        log = WAL.create(root / "wal", b"meta", segment_size=SEGMENT)
-        disk = Disk(monkeypatch, steps)
-        promised = [0]
+        log = WAL.create(root / "wal", b"meta", segment_size=SEGMENT_BYTES)
+        disk = PowerLossDisk(monkeypatch, steps)
+        synced_index = [0]
         try:
-            story(log, promised)
+            run_write_workload(log, synced_index)
             finished = True
-        except PowerCut:
+        except SimulatedPowerLoss:
             pass
-        disk.off()
-        for seed in SEEDS:
+        disk.restore_syscalls()
+        for seed in DATA_LOSS_SEEDS:
             copy = tmp_path / f"{steps}-{seed}"
-            disk.after_the_cut(root, copy, None if seed is None else seed * 1000 + steps)
+            disk.copy_surviving_files(root, copy, None if seed is None else seed * 1000 + steps)
             try:
-                check_and_go_on(copy / "wal", promised[0])
+                verify_and_append(copy / "wal", synced_index[0])
             except BaseException:
                 print(f"power cut before step {steps}, seed {seed}")
                 raise
             shutil.rmtree(copy)
-        log.failed = WALError(root, "power cut")
+        log.write_error = WALError(root, "power cut")
         log.close()
         shutil.rmtree(root)
         steps += 1
     assert steps > 30
 
 
-def test_a_power_cut_while_creating(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wal_survives_power_loss_during_creation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     steps = 0
     finished = False
     outcomes = set()
     while not finished:
         root = tmp_path / str(steps)
         root.mkdir()
-        disk = Disk(monkeypatch, steps)
+        disk = PowerLossDisk(monkeypatch, steps)
         try:
-            WAL.create(root / "wal", b"meta", segment_size=SEGMENT).close()
+            WAL.create(root / "wal", b"meta", segment_size=SEGMENT_BYTES).close()
             finished = True
-        except PowerCut:
+        except SimulatedPowerLoss:
             pass
-        disk.off()
-        for seed in SEEDS:
+        disk.restore_syscalls()
+        for seed in DATA_LOSS_SEEDS:
             copy = tmp_path / f"{steps}-{seed}"
-            disk.after_the_cut(root, copy, seed)
-            there = exists(copy / "wal")
-            outcomes.add(there)
-            if not there:
-                WAL.create(copy / "wal", b"meta", segment_size=SEGMENT).close()
-            check_and_go_on(copy / "wal", 0)
+            disk.copy_surviving_files(root, copy, seed)
+            has_wal = wal_exists(copy / "wal")
+            outcomes.add(has_wal)
+            if not has_wal:
+                WAL.create(copy / "wal", b"meta", segment_size=SEGMENT_BYTES).close()
+            verify_and_append(copy / "wal", 0)
         steps += 1
     assert steps > 5
     assert outcomes == {True, False}
 
 
-@pytest.mark.parametrize(("left", "segments"), [("0.tmp", 2), ("1.tmp", 3)])
-def test_what_an_interrupted_cut_left_never_shows_up_again(
-    tmp_path: Path, left: str, segments: int
+@pytest.mark.parametrize(("leftover", "segments"), [("0.tmp", 2), ("1.tmp", 3)])
+def test_stale_records_from_interrupted_cut_do_not_reappear(
+    tmp_path: Path, leftover: str, segments: int
 ) -> None:
     """The file of the next segment has records in it; those that follow do not cover them."""
     directory = tmp_path / "wal"
-    log = WAL.create(directory, b"meta", segment_size=SEGMENT)
+    log = WAL.create(directory, b"meta", segment_size=SEGMENT_BYTES)
     batches = [log.encode(None, [Entry(1, i, EntryType.NORMAL, b"x" * 200)]) for i in range(1, 99)]
-    stale = next(batch.cut.head for batch in batches if batch.cut) * 30
+    stale = next(batch.cut.header for batch in batches if batch.cut) * 30
     log.close()
-    (directory / left).write_bytes(stale)
-    log, _ = open_log(directory, segment_size=SEGMENT)
+    (directory / leftover).write_bytes(stale)
+    log, _ = open_log(directory, segment_size=SEGMENT_BYTES)
     index = 0
     while len(list(directory.glob("*.wal"))) < segments:
         index += 1
         log.write(log.encode(None, [Entry(1, index, EntryType.NORMAL, b"x" * 200)]))
     log.close()
-    wal_layout.check_log(directory)
+    wal_layout.parse_and_verify_wal(directory)
     assert len(read_log(directory).entries) == index
 
 
-class Recorder:
+class SyscallRecorder:
     """The names of the calls that change the disk, with the file each is for."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.calls: list[tuple[str, str]] = []
         for name in ("pwrite", "ftruncate", "fdatasync", "fsync", "rename"):
-            self._watch(monkeypatch, name, getattr(os, name))
+            self._intercept_syscall(monkeypatch, name, getattr(os, name))
 
-    def _watch(self, monkeypatch: pytest.MonkeyPatch, name: str, real: Callable[..., Any]) -> None:
-        def call(target: Any, *args: Any) -> Any:
+    def _intercept_syscall(
+        self, monkeypatch: pytest.MonkeyPatch, name: str, original: Callable[..., Any]
+    ) -> None:
+        def wrapper(target: Any, *args: Any) -> Any:
             if threading.current_thread() is threading.main_thread():
                 path = os.readlink(f"/proc/self/fd/{target}") if name != "rename" else target
                 self.calls.append((name, Path(path).name))
-            return real(target, *args)
+            return original(target, *args)
 
-        monkeypatch.setattr(os, name, call)
+        monkeypatch.setattr(os, name, wrapper)
 
 
-def test_a_segment_is_on_disk_before_it_has_its_name(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    log = WAL.create(tmp_path / "wal", b"meta", segment_size=SEGMENT)
+def test_segment_is_synced_before_rename(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    log = WAL.create(tmp_path / "wal", b"meta", segment_size=SEGMENT_BYTES)
     first = log.directory / f"{0:016x}-{0:016x}.wal"
-    recorder = Recorder(monkeypatch)
-    log.write(log.encode(None, [Entry(1, 1, EntryType.NORMAL, b"x" * SEGMENT)]))
+    recorder = SyscallRecorder(monkeypatch)
+    log.write(log.encode(None, [Entry(1, 1, EntryType.NORMAL, b"x" * SEGMENT_BYTES)]))
     assert recorder.calls == [
         ("pwrite", first.name),
         ("ftruncate", first.name),
@@ -172,11 +176,9 @@ def test_a_segment_is_on_disk_before_it_has_its_name(
     log.close()
 
 
-def test_a_log_is_on_disk_before_it_has_its_name(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    recorder = Recorder(monkeypatch)
-    log = WAL.create(tmp_path / "data" / "wal", b"meta", segment_size=SEGMENT)
+def test_new_wal_is_synced_before_rename(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    recorder = SyscallRecorder(monkeypatch)
+    log = WAL.create(tmp_path / "data" / "wal", b"meta", segment_size=SEGMENT_BYTES)
     assert recorder.calls == [
         ("ftruncate", "0.tmp"),
         ("pwrite", "0.tmp"),
@@ -188,47 +190,49 @@ def test_a_log_is_on_disk_before_it_has_its_name(
     log.close()
 
 
-def test_what_a_start_has_read_outlives_a_power_cut(
+def test_entries_read_at_startup_survive_power_loss(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whoever was killed had written it, but not synced it. The next one says that it has it."""
     root = tmp_path / "data"
-    WAL.create(root / "wal", b"meta", segment_size=SEGMENT).close()
-    disk = Disk(monkeypatch, steps=1000)
-    killed, _ = open_log(root / "wal", segment_size=SEGMENT)
-    killed.begin([killed.encode(HardState(7, 3, 0), [Entry(7, 1, EntryType.NORMAL, b"x" * 1500)])])
-    killed._release_files()
-    log, found = open_log(root / "wal", segment_size=SEGMENT)
-    assert (found.hard_state, len(found.entries)) == (HardState(7, 3, 0), 1)
-    disk.off()
+    WAL.create(root / "wal", b"meta", segment_size=SEGMENT_BYTES).close()
+    disk = PowerLossDisk(monkeypatch, steps=1000)
+    killed, _ = open_log(root / "wal", segment_size=SEGMENT_BYTES)
+    killed.begin_external_sync(
+        [killed.encode(HardState(7, 3, 0), [Entry(7, 1, EntryType.NORMAL, b"x" * 1500)])]
+    )
+    killed._close_files()
+    log, result = open_log(root / "wal", segment_size=SEGMENT_BYTES)
+    assert (result.hard_state, len(result.entries)) == (HardState(7, 3, 0), 1)
+    disk.restore_syscalls()
     log.close()
     for seed in range(8):
-        disk.after_the_cut(root, tmp_path / f"copy{seed}", seed)
-        assert read_log(tmp_path / f"copy{seed}" / "wal") == found
+        disk.copy_surviving_files(root, tmp_path / f"copy{seed}", seed)
+        assert read_log(tmp_path / f"copy{seed}" / "wal") == result
 
 
-def test_a_start_syncs_what_a_failed_sync_left(
+def test_open_rewrites_and_syncs_last_segment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Linux has forgotten by then that it is not on disk, so it is written once more."""
-    log = WAL.create(tmp_path / "wal", b"meta", segment_size=SEGMENT)
+    log = WAL.create(tmp_path / "wal", b"meta", segment_size=SEGMENT_BYTES)
     log.write(log.encode(None, [Entry(1, 1, EntryType.NORMAL, b"x" * 100)]))
     size = log._offset
     log.close()
     first = log.directory / f"{0:016x}-{0:016x}.wal"
     content = first.read_bytes()
-    again: list[tuple[int, int]] = []
+    rewrites: list[tuple[int, int]] = []
     pwrite = os.pwrite
 
-    def write(fd: int, data: bytes, offset: int) -> int:
-        again.append((offset, len(data)))
+    def record_pwrite(fd: int, data: bytes, offset: int) -> int:
+        rewrites.append((offset, len(data)))
         return pwrite(fd, data, offset)
 
     with monkeypatch.context() as patch:
-        patch.setattr(os, "pwrite", write)
-        recorder = Recorder(monkeypatch)
-        log, _ = open_log(tmp_path / "wal", segment_size=SEGMENT)
-    assert again == [(0, size)]
+        patch.setattr(os, "pwrite", record_pwrite)
+        recorder = SyscallRecorder(monkeypatch)
+        log, _ = open_log(tmp_path / "wal", segment_size=SEGMENT_BYTES)
+    assert rewrites == [(0, size)]
     assert recorder.calls == [
         ("ftruncate", first.name),
         ("pwrite", first.name),

@@ -10,167 +10,181 @@ from pathlib import Path
 import pytest
 
 from kvorum.member.raft.types import Entry, EntryType, HardState
-from kvorum.member.wal.errors import CorruptLog, CRCMismatch
+from kvorum.member.wal.errors import CorruptLogError, CRCMismatchError
 from kvorum.member.wal.log import WAL, open_log
-from kvorum.member.wal.reading import START, latest_snapshot, read_log
-from kvorum.member.wal.repair import repair
+from kvorum.member.wal.reading import INITIAL_SNAPSHOT, find_latest_snapshot, read_log
+from kvorum.member.wal.repair import repair_torn_tail
 
-SEGMENT = 20_000
-CASES = 40
+SEGMENT_BYTES = 20_000
+RANDOM_CASE_COUNT = 40
 
 
 @pytest.fixture(scope="module")
-def sound(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def intact_wal(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A log of three segments, the last one half full."""
     directory = tmp_path_factory.mktemp("sound") / "wal"
-    log = WAL.create(directory, b"meta", segment_size=SEGMENT)
-    draw = random.Random(0)
+    log = WAL.create(directory, b"meta", segment_size=SEGMENT_BYTES)
+    rng = random.Random(0)
     for index in range(1, 61):
-        data = bytes(draw.randrange(1, 256) for _ in range(draw.randrange(20, 1600)))
+        data = bytes(rng.randrange(1, 256) for _ in range(rng.randrange(20, 1600)))
         log.write(log.encode(HardState(1, 1, index), [Entry(1, index, EntryType.NORMAL, data)]))
     log.close()
     return directory
 
 
-class Copy:
+class CorruptibleWALCopy:
     """A copy of the log whose last segment can be damaged."""
 
-    def __init__(self, sound: Path, directory: Path) -> None:
-        shutil.copytree(sound, directory)
+    def __init__(self, intact_wal: Path, directory: Path) -> None:
+        shutil.copytree(intact_wal, directory)
         self.directory = directory
-        self.tail = max(directory.glob("*.wal"))
-        self.content = bytearray(self.tail.read_bytes())
-        self.ends = _frame_ends(self.content)
+        self.last_segment = max(directory.glob("*.wal"))
+        self.content = bytearray(self.last_segment.read_bytes())
+        self.record_ends = _find_frame_ends(self.content)
         """Offsets at which a record ends."""
-        self.used = self.ends[-1]
+        self.used_bytes = self.record_ends[-1]
 
-    def save(self) -> None:
-        self.tail.write_bytes(self.content)
+    def save_last_segment(self) -> None:
+        self.last_segment.write_bytes(self.content)
 
-    def open(self) -> list[Entry]:
-        log, result = open_log(self.directory, segment_size=SEGMENT)
+    def open_and_read_entries(self) -> list[Entry]:
+        log, result = open_log(self.directory, segment_size=SEGMENT_BYTES)
         log.close()
         return result.entries
 
 
-def _frame_ends(content: bytes) -> list[int]:
-    ends, at = [], 0
-    while at < len(content) and (word := int.from_bytes(content[at : at + 8], "little")):
+def _find_frame_ends(content: bytes) -> list[int]:
+    ends, offset = [], 0
+    while offset < len(content) and (
+        word := int.from_bytes(content[offset : offset + 8], "little")
+    ):
         length = word & (1 << 56) - 1
-        at += 8 + length + -length % 8
-        ends.append(at)
+        offset += 8 + length + -length % 8
+        ends.append(offset)
     return ends
 
 
-@pytest.fixture(params=range(CASES))
-def case(request: pytest.FixtureRequest, sound: Path, tmp_path: Path) -> tuple[Copy, random.Random]:
-    return Copy(sound, tmp_path / "wal"), random.Random(request.param)
+@pytest.fixture(params=range(RANDOM_CASE_COUNT))
+def copy_and_rng(
+    request: pytest.FixtureRequest, intact_wal: Path, tmp_path: Path
+) -> tuple[CorruptibleWALCopy, random.Random]:
+    return CorruptibleWALCopy(intact_wal, tmp_path / "wal"), random.Random(request.param)
 
 
-def whole(entries: list[Entry], sound: Path) -> list[Entry]:
+def assert_prefix_of_intact_wal(entries: list[Entry], intact_wal: Path) -> list[Entry]:
     """The entries must be the first ones of the sound log, unchanged."""
-    expected = read_log(sound).entries
+    expected = read_log(intact_wal).entries
     assert entries == expected[: len(entries)]
     return expected
 
 
 @pytest.mark.slow
-def test_a_log_cut_off_anywhere_is_repaired(case: tuple[Copy, random.Random], sound: Path) -> None:
-    copy, draw = case
-    end = draw.randrange(copy.used)
+def test_truncation_at_any_offset_is_repaired(
+    copy_and_rng: tuple[CorruptibleWALCopy, random.Random], intact_wal: Path
+) -> None:
+    copy, rng = copy_and_rng
+    end = rng.randrange(copy.used_bytes)
     before = bytes(copy.content[:end])
     del copy.content[end:]
-    copy.save()
-    entries = copy.open()
-    whole(entries, sound)
-    kept = max((e for e in copy.ends if e <= end), default=0)
-    broken = copy.tail.with_name(f"{copy.tail.name}.broken")
-    if kept == end:
+    copy.save_last_segment()
+    entries = copy.open_and_read_entries()
+    assert_prefix_of_intact_wal(entries, intact_wal)
+    valid_end = max((e for e in copy.record_ends if e <= end), default=0)
+    broken = copy.last_segment.with_name(f"{copy.last_segment.name}.broken")
+    if valid_end == end:
         assert not broken.exists()
     else:
         assert broken.read_bytes() == before
-        assert copy.tail.read_bytes()[:kept] == before[:kept]
-    assert copy.open() == entries
+        assert copy.last_segment.read_bytes()[:valid_end] == before[:valid_end]
+    assert copy.open_and_read_entries() == entries
 
 
-def test_a_flipped_bit_in_the_data_is_refused(case: tuple[Copy, random.Random]) -> None:
-    copy, draw = case
-    frames = [(start, end) for start, end in pairwise(copy.ends) if end - start > 40]
-    start, end = draw.choice(frames)
+def test_bit_flip_in_record_data_is_rejected(
+    copy_and_rng: tuple[CorruptibleWALCopy, random.Random],
+) -> None:
+    copy, rng = copy_and_rng
+    frames = [(start, end) for start, end in pairwise(copy.record_ends) if end - start > 40]
+    start, end = rng.choice(frames)
     start, end = start + 8 + 14, end - 8
-    copy.content[draw.randrange(start, end)] ^= 1 << draw.randrange(8)
-    copy.save()
-    before = copy.tail.read_bytes()
-    with pytest.raises(CRCMismatch, match="has checksum"):
-        copy.open()
-    with pytest.raises(CorruptLog):
-        repair(copy.directory)
-    assert copy.tail.read_bytes() == before
+    copy.content[rng.randrange(start, end)] ^= 1 << rng.randrange(8)
+    copy.save_last_segment()
+    before = copy.last_segment.read_bytes()
+    with pytest.raises(CRCMismatchError, match="has checksum"):
+        copy.open_and_read_entries()
+    with pytest.raises(CorruptLogError):
+        repair_torn_tail(copy.directory)
+    assert copy.last_segment.read_bytes() == before
 
 
-def test_a_flipped_bit_in_a_length_costs_nothing(
-    case: tuple[Copy, random.Random], sound: Path
+def test_bit_flip_in_length_never_silently_drops_entries(
+    copy_and_rng: tuple[CorruptibleWALCopy, random.Random], intact_wal: Path
 ) -> None:
     """The length may reach into the zeros at the end. That is no interrupted write: the records
     after it were answered."""
-    copy, draw = case
-    copy.content[draw.choice(copy.ends[:-1]) + draw.randrange(8)] ^= 1 << draw.randrange(8)
-    copy.save()
-    before = copy.tail.read_bytes()
+    copy, rng = copy_and_rng
+    copy.content[rng.choice(copy.record_ends[:-1]) + rng.randrange(8)] ^= 1 << rng.randrange(8)
+    copy.save_last_segment()
+    before = copy.last_segment.read_bytes()
     try:
-        entries = copy.open()
-    except CorruptLog:
-        assert copy.tail.read_bytes() == before
+        entries = copy.open_and_read_entries()
+    except CorruptLogError:
+        assert copy.last_segment.read_bytes() == before
     else:  # some bits mean nothing
-        assert entries == read_log(sound).entries
+        assert entries == read_log(intact_wal).entries
 
 
-def test_any_flipped_byte_is_noticed(case: tuple[Copy, random.Random], sound: Path) -> None:
+def test_corrupt_byte_never_yields_wrong_entries(
+    copy_and_rng: tuple[CorruptibleWALCopy, random.Random], intact_wal: Path
+) -> None:
     """In a length word too; only a byte after the end, or of padding, does not matter."""
-    copy, draw = case
-    position = draw.randrange(copy.used)
-    copy.content[position] ^= draw.randrange(1, 256)
-    copy.save()
+    copy, rng = copy_and_rng
+    position = rng.randrange(copy.used_bytes)
+    copy.content[position] ^= rng.randrange(1, 256)
+    copy.save_last_segment()
     try:
-        entries = copy.open()
-    except CorruptLog:
+        entries = copy.open_and_read_entries()
+    except CorruptLogError:
         return
-    expected = whole(entries, sound)
+    expected = assert_prefix_of_intact_wal(entries, intact_wal)
     assert len(expected) - len(entries) < 60
 
 
-def test_junk_right_after_the_end(case: tuple[Copy, random.Random], sound: Path) -> None:
-    """A length word of junk asks for more than there is, or it is no record: never a hang."""
-    copy, draw = case
-    junk = draw.randbytes(draw.randrange(1, 200))
-    copy.content[copy.used : copy.used + len(junk)] = junk
-    copy.save()
-    try:
-        entries = copy.open()
-    except CorruptLog:
-        return
-    assert entries == read_log(sound).entries
-
-
-def test_damage_in_an_earlier_segment_is_never_taken_for_a_torn_write(
-    sound: Path, tmp_path: Path
+def test_trailing_garbage_is_ignored_or_rejected(
+    copy_and_rng: tuple[CorruptibleWALCopy, random.Random], intact_wal: Path
 ) -> None:
-    copy = Copy(sound, tmp_path / "wal")
+    """A length word of junk asks for more than there is, or it is no record: never a hang."""
+    copy, rng = copy_and_rng
+    junk = rng.randbytes(rng.randrange(1, 200))
+    copy.content[copy.used_bytes : copy.used_bytes + len(junk)] = junk
+    copy.save_last_segment()
+    try:
+        entries = copy.open_and_read_entries()
+    except CorruptLogError:
+        return
+    assert entries == read_log(intact_wal).entries
+
+
+def test_corruption_in_earlier_segment_is_not_treated_as_torn_write(
+    intact_wal: Path, tmp_path: Path
+) -> None:
+    copy = CorruptibleWALCopy(intact_wal, tmp_path / "wal")
     first = min(copy.directory.glob("*.wal"))
     content = bytearray(first.read_bytes())
     content[8192:9728] = bytes(1536)
     first.write_bytes(content)
-    with pytest.raises(CorruptLog):
-        copy.open()
+    with pytest.raises(CorruptLogError):
+        copy.open_and_read_entries()
     assert not list(copy.directory.glob("*.broken"))
 
 
-def test_a_tool_reads_up_to_the_torn_end(sound: Path, tmp_path: Path) -> None:
-    copy = Copy(sound, tmp_path / "wal")
-    del copy.content[copy.ends[-2] - 3 :]
-    copy.save()
-    before = copy.tail.read_bytes()
+def test_read_only_access_stops_at_torn_tail_without_repairing(
+    intact_wal: Path, tmp_path: Path
+) -> None:
+    copy = CorruptibleWALCopy(intact_wal, tmp_path / "wal")
+    del copy.content[copy.record_ends[-2] - 3 :]
+    copy.save_last_segment()
+    before = copy.last_segment.read_bytes()
     entries = read_log(copy.directory).entries
-    whole(entries, sound)
-    assert latest_snapshot(copy.directory) == START
-    assert copy.tail.read_bytes() == before
+    assert_prefix_of_intact_wal(entries, intact_wal)
+    assert find_latest_snapshot(copy.directory) == INITIAL_SNAPSHOT
+    assert copy.last_segment.read_bytes() == before

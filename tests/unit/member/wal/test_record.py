@@ -10,26 +10,26 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.common.pb import walpb
-from kvorum.member.wal.decoder import Decoder, open_source
+from kvorum.member.wal.decoder import Decoder, open_segment_for_reading
 from kvorum.member.wal.record import (
     RecordType,
+    decode_length_word,
     encode_frame,
-    length_word,
-    looks_torn,
+    encode_length_word,
+    is_torn_write,
     parse_record,
-    split_length_word,
 )
 
-METADATA = bytes.fromhex("08cab48bc0b99bb3f2fc0110bebef4faeda0fbd4d001")
+ETCD_METADATA = bytes.fromhex("08cab48bc0b99bb3f2fc0110bebef4faeda0fbd4d001")
 
 
-def test_first_records_of_a_log_that_etcd_wrote() -> None:
-    crc = extend(0, METADATA)
+def test_first_records_match_etcd_wal() -> None:
+    crc = extend(0, ETCD_METADATA)
     assert crc == 0x23E02350
     assert encode_frame(RecordType.CRC, 0, None) == bytes.fromhex(
         "04 00 00 00 00 00 00 84  08 04 10 00  00 00 00 00"
     )
-    frame = encode_frame(RecordType.METADATA, crc, METADATA)
+    frame = encode_frame(RecordType.METADATA, crc, ETCD_METADATA)
     assert frame[:8] == (0x20).to_bytes(8, "little")
     assert len(frame) == 40
     crc = extend(crc, bytes.fromhex("08001000"))
@@ -38,31 +38,31 @@ def test_first_records_of_a_log_that_etcd_wrote() -> None:
     assert int.from_bytes(frame[:8], "little") == 0x820000000000000E
 
 
-def test_the_chain_goes_on_in_the_next_segment() -> None:
+def test_crc_chain_continues_across_segments() -> None:
     assert encode_frame(RecordType.CRC, 0x23D78D2A, None)[:8] == (8).to_bytes(8, "little")
-    assert extend(0x23D78D2A, METADATA) == 0x7893670F
+    assert extend(0x23D78D2A, ETCD_METADATA) == 0x7893670F
 
 
 @pytest.mark.parametrize("crc", [0, 1, 1 << 14, 1 << 31])
-def test_a_segment_begins_with_a_checksum_of_any_length(tmp_path: Path, crc: int) -> None:
+def test_segment_may_start_with_crc_of_any_length(tmp_path: Path, crc: int) -> None:
     path = tmp_path / "a.wal"
-    metadata = encode_frame(RecordType.METADATA, extend(crc, METADATA), METADATA)
+    metadata = encode_frame(RecordType.METADATA, extend(crc, ETCD_METADATA), ETCD_METADATA)
     path.write_bytes(encode_frame(RecordType.CRC, crc, None) + metadata)
-    source = open_source(path)
+    source = open_segment_for_reading(path)
     with source.file:
-        assert list(Decoder([source])) == [(RecordType.METADATA, METADATA)]
+        assert list(Decoder([source])) == [(RecordType.METADATA, ETCD_METADATA)]
 
 
 @pytest.mark.parametrize("length", [1, 7, 8, 9, 255, 256, (1 << 56) - 1])
-def test_length_words(length: int) -> None:
-    word = int.from_bytes(length_word(length), "little")
-    assert split_length_word(word) == (length, -length % 8)
+def test_length_field_round_trips(length: int) -> None:
+    word = int.from_bytes(encode_length_word(length), "little")
+    assert decode_length_word(word) == (length, -length % 8)
     assert word >> 63 == (length % 8 != 0)
 
 
 def test_padding_counts_only_with_the_sign_bit() -> None:
-    assert split_length_word(0x05 << 56 | 16) == (16, 0)
-    assert split_length_word(0xFD << 56 | 16) == (16, 5)
+    assert decode_length_word(0x05 << 56 | 16) == (16, 0)
+    assert decode_length_word(0xFD << 56 | 16) == (16, 5)
 
 
 @given(st.binary(max_size=64))
@@ -85,11 +85,11 @@ def test_parsing_agrees_with_protobuf(record: bytes) -> None:
         pytest.param("08021007 1a0161 2801", id="an unknown field"),
     ],
 )
-def test_other_encodings_of_a_record(record: str) -> None:
+def test_non_canonical_record_encodings_are_parsed(record: str) -> None:
     assert parse_record(bytes.fromhex(record)) == (2, 7, b"a")
 
 
-def _torn_by_definition(frame: bytes, offset: int) -> bool:
+def _has_zeroed_sector(frame: bytes, offset: int) -> bool:
     sectors: dict[int, list[int]] = {}
     for position, byte in enumerate(frame, offset):
         sectors.setdefault(position // 512, []).append(byte)
@@ -97,6 +97,8 @@ def _torn_by_definition(frame: bytes, offset: int) -> bool:
 
 
 @given(st.integers(0, 2000), st.integers(0, 2000), st.integers(0, 2000), st.integers(0, 4096))
-def test_torn_means_a_sector_of_zeros(before: int, zeros: int, after: int, offset: int) -> None:
+def test_frame_is_torn_if_it_has_zeroed_sector(
+    before: int, zeros: int, after: int, offset: int
+) -> None:
     frame = b"x" * before + bytes(zeros) + b"y" * after
-    assert looks_torn(frame, offset * 8) == _torn_by_definition(frame, offset * 8)
+    assert is_torn_write(frame, offset * 8) == _has_zeroed_sector(frame, offset * 8)

@@ -6,41 +6,42 @@ import sys
 
 from kvorum.client.aio import snapshot
 from kvorum.client.errors import Error
-from kvorum.commands.tools.ctl.connection import check_words
-from kvorum.commands.tools.ctl.failures import failure
-from kvorum.commands.tools.ctl.streams import ClusterConnections, run
-from kvorum.commands.tools.errors import INTERRUPTED, Failure
+from kvorum.commands.tools.ctl.connection import require_args
+from kvorum.commands.tools.ctl.failures import to_command_error
+from kvorum.commands.tools.ctl.streams import ClusterConnections, run_with_connections
+from kvorum.commands.tools.errors import EXIT_INTERRUPTED, CommandError
 from kvorum.commands.tools.options import Invocation
-from kvorum.commands.tools.progress import Bar
+from kvorum.commands.tools.progress import ProgressBar
 from kvorum.common.pb import etcdserverpb as pb
 
 
-def save(call: Invocation) -> int:
-    [path] = check_words(call, 1, 1, "snapshot save expects one argument <filename>")
+def run_snapshot_save(invocation: Invocation) -> int:
+    [path] = require_args(invocation, 1, 1, "snapshot save expects one argument <filename>")
     # Here and below: etcdctl uses the same exit code for all errors when saving a backup.
-    if len(call["endpoints"]) != 1:
-        names = " ".join(call["endpoints"])
-        raise Failure(
-            f"snapshot must be requested to one selected node, not multiple [{names}]", INTERRUPTED
+    if len(invocation["endpoints"]) != 1:
+        names = " ".join(invocation["endpoints"])
+        raise CommandError(
+            f"snapshot must be requested to one selected node, not multiple [{names}]",
+            EXIT_INTERRUPTED,
         )
-    bar = Bar("saved", "B")
+    bar = ProgressBar("saved", "B")
     version = ""
 
-    def told(part: pb.SnapshotResponse) -> None:
+    def on_chunk(chunk: pb.SnapshotResponse) -> None:
         nonlocal version
-        version = part.version or version
-        bar.move(len(part.blob), part.remaining_bytes)
+        version = chunk.version or version
+        bar.advance(len(chunk.blob), chunk.remaining_bytes)
 
-    async def work(link: ClusterConnections) -> None:
-        await snapshot.save(link.transport, link.view, path, told)
+    async def save_snapshot(connections: ClusterConnections) -> None:
+        await snapshot.save_snapshot(connections.transport, connections.view, path, on_chunk)
 
     try:
-        run(call, work)
+        run_with_connections(invocation, save_snapshot)
     except Error as error:
-        raise failure(error, call, code=INTERRUPTED) from None
+        raise to_command_error(error, invocation, code=EXIT_INTERRUPTED) from None
     except OSError as error:
         text = f"open {error.filename}: {(error.strerror or '').lower()}"
-        raise Failure(f"could not open {error.filename} ({text})", INTERRUPTED) from None
+        raise CommandError(f"could not open {error.filename} ({text})", EXIT_INTERRUPTED) from None
     finally:
         bar.close()
     sys.stdout.write(f"Snapshot saved at {path}\n")

@@ -14,208 +14,232 @@ from typing import Final, NamedTuple
 from kvorum.client.errors import Error
 from kvorum.client.methods import COMPACT, DEFRAGMENT, DELETE, PUT, RANGE
 from kvorum.client.session import Endpoint
-from kvorum.client.spaces import Span
-from kvorum.commands.tools.ctl.connection import raw
-from kvorum.commands.tools.ctl.failures import text_of
-from kvorum.commands.tools.ctl.metrics import read_metrics
-from kvorum.commands.tools.ctl.streams import ClusterConnections, run
-from kvorum.commands.tools.errors import BAD_INPUT, FAILED, UNSUPPORTED, Failure
+from kvorum.client.spaces import RequestRange
+from kvorum.commands.tools.ctl.connection import encode_arg
+from kvorum.commands.tools.ctl.failures import format_error
+from kvorum.commands.tools.ctl.metrics import scrape_metrics
+from kvorum.commands.tools.ctl.streams import ClusterConnections, run_with_connections
+from kvorum.commands.tools.errors import EXIT_BAD_INPUT, EXIT_ERROR, EXIT_UNSUPPORTED, CommandError
 from kvorum.commands.tools.options import Invocation
-from kvorum.commands.tools.progress import Bar
-from kvorum.common.keyranges import end_of
+from kvorum.commands.tools.progress import ProgressBar
+from kvorum.common.keyranges import get_prefix_range_end
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.stdio import shown
+from kvorum.common.stdio import escape_for_terminal
 
 _VALUE_BYTES: Final = 1024
 _KEY_BYTES: Final = 256
-SECONDS: Final = 60.0
+PERF_DURATION_SECONDS: Final = 60.0
 """How long ``check perf`` writes, in seconds."""
-_CLEAN_UP_SECONDS: Final = 60.0
+_CLEANUP_TIMEOUT_SECONDS: Final = 60.0
 """The timeout for each step of the cleanup, in seconds. Deleting and compacting this many keys
 takes longer than most commands."""
 
 
-class Load(NamedTuple):
+class LoadProfile(NamedTuple):
     clients: int
     rate: int
     """The writes per second that ``check perf`` requires."""
-    pairs: int
+    key_count: int
     """The number of keys that ``check datascale`` writes."""
 
 
-_LOADS: Final = {
-    "s": Load(50, 150, 10_000),
-    "m": Load(200, 1000, 100_000),
-    "l": Load(500, 8000, 1_000_000),
-    "xl": Load(1000, 15_000, 3_000_000),
+_LOAD_PROFILES: Final = {
+    "s": LoadProfile(50, 150, 10_000),
+    "m": LoadProfile(200, 1000, 100_000),
+    "l": LoadProfile(500, 8000, 1_000_000),
+    "xl": LoadProfile(1000, 15_000, 3_000_000),
 }
 """The loads of etcdctl's checks."""
-_SHARE: Final = 0.9
+_MIN_THROUGHPUT_RATIO: Final = 0.9
 """The minimum share of the required writes. This limit and the next two, in seconds, are
 etcdctl's."""
-_SLOWEST: Final = 0.5
-_DEVIATION: Final = 0.1
+_MAX_LATENCY_SECONDS: Final = 0.5
+_MAX_STDDEV_SECONDS: Final = 0.1
 
 
-class Results:
+class LoadTestResults:
     def __init__(self) -> None:
-        self.seconds: list[float] = []
+        self.latencies: list[float] = []
         """The duration of each write."""
-        self.whole = 0.0
+        self.elapsed = 0.0
         """The time from the start of the first write to the end of the last one, in seconds."""
         self.errors: Counter[str] = Counter()
 
 
-def perf(call: Invocation) -> int:
-    load = _load(call)
+def run_check_perf(invocation: Invocation) -> int:
+    load = _get_load_profile(invocation)
 
-    async def work(link: ClusterConnections) -> int:
-        span = await _empty_span(call, link)
-        results = await _write(link, span, load, count=round(load.rate * SECONDS), rate=load.rate)
-        await _clean_up(call, link, span)
-        return _judge(results, load)
+    async def measure_performance(connections: ClusterConnections) -> int:
+        key_range = await _require_empty_prefix(invocation, connections)
+        results = await _generate_write_load(
+            connections,
+            key_range,
+            load,
+            count=round(load.rate * PERF_DURATION_SECONDS),
+            rate=load.rate,
+        )
+        await _clean_up_test_keys(invocation, connections, key_range)
+        return _report_perf_results(results, load)
 
-    return run(call, work)
+    return run_with_connections(invocation, measure_performance)
 
 
-def datascale(call: Invocation) -> int:
-    load = _load(call)
+def run_check_datascale(invocation: Invocation) -> int:
+    load = _get_load_profile(invocation)
 
-    async def work(link: ClusterConnections) -> int:
-        span = await _empty_span(call, link)
+    async def measure_memory(connections: ClusterConnections) -> int:
+        key_range = await _require_empty_prefix(invocation, connections)
         sys.stdout.write(
-            f"Start data scale check for work load [{load.pairs} key-value pairs, {_VALUE_BYTES}"
+            f"Start data scale check for work load [{load.key_count} key-value pairs, {_VALUE_BYTES}"
             f" bytes per key-value, {load.clients} concurrent clients].\n"
         )
         sys.stdout.flush()
-        before = await _memory(call, link)
-        results = await _write(link, span, load, count=load.pairs, rate=0)
-        used = (await _memory(call, link) - before) / 1e6
-        await _clean_up(call, link, span)
+        before = await _fetch_total_memory(invocation, connections)
+        results = await _generate_write_load(
+            connections, key_range, load, count=load.key_count, rate=0
+        )
+        used = (await _fetch_total_memory(invocation, connections) - before) / 1e6
+        await _clean_up_test_keys(invocation, connections, key_range)
         if results.errors:
-            _show_errors(results)
-            return FAILED
+            _print_error_counts(results)
+            return EXIT_ERROR
         sys.stdout.write(f"PASS: Approximate system memory used : {used:.2f} MB.\n")
         return 0
 
-    return run(call, work)
+    return run_with_connections(invocation, measure_memory)
 
 
-def _load(call: Invocation) -> Load:
-    name = call["load"]
-    if name not in _LOADS:
-        raise Failure(f"unknown load option {name}", UNSUPPORTED)
-    return _LOADS[name]
+def _get_load_profile(invocation: Invocation) -> LoadProfile:
+    name = invocation["load"]
+    if name not in _LOAD_PROFILES:
+        raise CommandError(f"unknown load option {name}", EXIT_UNSUPPORTED)
+    return _LOAD_PROFILES[name]
 
 
-async def _empty_span(call: Invocation, link: ClusterConnections) -> Span:
+async def _require_empty_prefix(
+    invocation: Invocation, connections: ClusterConnections
+) -> RequestRange:
     """Return the range of the test's keys, which are deleted at the end. Raises Failure if there
     are already keys in this range."""
-    prefix = raw(call["prefix"])
+    prefix = encode_arg(invocation["prefix"])
     if not prefix:
-        raise Failure(
+        raise CommandError(
             "--prefix must not be empty, because the test deletes all keys with this prefix",
-            BAD_INPUT,
+            EXIT_BAD_INPUT,
         )
-    request = pb.RangeRequest(key=prefix, range_end=end_of(prefix), limit=1, keys_only=True)
-    if (await link.transport.run(link.view.ask(RANGE, request))).kvs:
-        name, tool = call["prefix"], call.path[0].name
-        raise Failure(
-            f'prefix "{name}" has keys. Delete with `{tool} del --prefix {name}` first.', BAD_INPUT
+    request = pb.RangeRequest(
+        key=prefix, range_end=get_prefix_range_end(prefix), limit=1, keys_only=True
+    )
+    if (await connections.transport.run(connections.view.call(RANGE, request))).kvs:
+        name, tool = invocation["prefix"], invocation.path[0].name
+        raise CommandError(
+            f'prefix "{name}" has keys. Delete with `{tool} del --prefix {name}` first.',
+            EXIT_BAD_INPUT,
         )
-    return prefix, end_of(prefix)
+    return prefix, get_prefix_range_end(prefix)
 
 
-async def _write(
-    link: ClusterConnections, span: Span, load: Load, *, count: int, rate: int
-) -> Results:
+async def _generate_write_load(
+    connections: ClusterConnections,
+    key_range: RequestRange,
+    load: LoadProfile,
+    *,
+    count: int,
+    rate: int,
+) -> LoadTestResults:
     """Write ``count`` keys, with one concurrent write for each client of the load. With a ``rate``,
     each write has a scheduled time, so that a slow server does not receive fewer requests."""
-    results = Results()
-    bar = Bar("writes", "")
-    begun = monotonic()
+    results = LoadTestResults()
+    bar = ProgressBar("writes", "")
+    started_at = monotonic()
     numbers = iter(range(count))
 
-    async def client() -> None:
+    async def run_writer() -> None:
         for number in numbers:
             if rate:
-                await asyncio.sleep(max(begun + number / rate - monotonic(), 0))
+                await asyncio.sleep(max(started_at + number / rate - monotonic(), 0))
             # Let the other clients start, because a write may complete without waiting.
             elif not number % 16:
                 await asyncio.sleep(0)
-            key = span[0] + number.to_bytes(8, "big") + os.urandom(_KEY_BYTES - 8)
+            key = key_range[0] + number.to_bytes(8, "big") + os.urandom(_KEY_BYTES - 8)
             request = pb.PutRequest(key=key, value=os.urandom(_VALUE_BYTES))
-            started = monotonic()
+            sent_at = monotonic()
             try:
-                await link.transport.run(link.view.ask(PUT, request))
+                await connections.transport.run(connections.view.call(PUT, request))
             except Error as error:
-                results.errors[text_of(error)] += 1
-            results.seconds.append(monotonic() - started)
-            bar.move(1, count - bar.done - 1)
+                results.errors[format_error(error)] += 1
+            results.latencies.append(monotonic() - sent_at)
+            bar.advance(1, count - bar.done - 1)
 
     try:
-        await asyncio.gather(*(client() for _ in range(load.clients)))
+        await asyncio.gather(*(run_writer() for _ in range(load.clients)))
     finally:
         bar.close()
-    results.whole = monotonic() - begun
+    results.elapsed = monotonic() - started_at
     return results
 
 
-async def _clean_up(call: Invocation, link: ClusterConnections, span: Span) -> None:
-    request = pb.DeleteRangeRequest(key=span[0], range_end=span[1])
-    answer = await link.transport.run(link.session.ask(DELETE, request, _CLEAN_UP_SECONDS))
-    if call["auto-compact"]:
-        compaction = pb.CompactionRequest(revision=answer.header.revision, physical=True)
-        await link.transport.run(link.session.ask(COMPACT, compaction, _CLEAN_UP_SECONDS))
-        sys.stdout.write(f"Compacting with revision {answer.header.revision}\n")
-    if call["auto-defrag"]:
-        for endpoint in link.session.endpoints:
-            plan = link.session.ask(
-                DEFRAGMENT, pb.DefragmentRequest(), _CLEAN_UP_SECONDS, at=endpoint
+async def _clean_up_test_keys(
+    invocation: Invocation, connections: ClusterConnections, key_range: RequestRange
+) -> None:
+    request = pb.DeleteRangeRequest(key=key_range[0], range_end=key_range[1])
+    response = await connections.transport.run(
+        connections.session.call(DELETE, request, _CLEANUP_TIMEOUT_SECONDS)
+    )
+    if invocation["auto-compact"]:
+        compaction = pb.CompactionRequest(revision=response.header.revision, physical=True)
+        await connections.transport.run(
+            connections.session.call(COMPACT, compaction, _CLEANUP_TIMEOUT_SECONDS)
+        )
+        sys.stdout.write(f"Compacting with revision {response.header.revision}\n")
+    if invocation["auto-defrag"]:
+        for endpoint in connections.session.endpoints:
+            operation = connections.session.call(
+                DEFRAGMENT, pb.DefragmentRequest(), _CLEANUP_TIMEOUT_SECONDS, at=endpoint
             )
-            await link.transport.run(plan)
+            await connections.transport.run(operation)
             sys.stdout.write(f'Defragmented "{endpoint}"\n')
 
 
-async def _memory(call: Invocation, link: ClusterConnections) -> float:
+async def _fetch_total_memory(invocation: Invocation, connections: ClusterConnections) -> float:
     """Return the total memory usage of all servers, in bytes."""
 
-    async def of(endpoint: Endpoint) -> float:
-        metrics = await asyncio.to_thread(read_metrics, call, endpoint.url)
-        return metrics.total("process_resident_memory_bytes")
+    async def fetch_memory(endpoint: Endpoint) -> float:
+        metrics = await asyncio.to_thread(scrape_metrics, invocation, endpoint.url)
+        return metrics.sum_samples("process_resident_memory_bytes")
 
-    return sum(await asyncio.gather(*map(of, link.session.endpoints)))
+    return sum(await asyncio.gather(*map(fetch_memory, connections.session.endpoints)))
 
 
-def _show_errors(results: Results) -> None:
+def _print_error_counts(results: LoadTestResults) -> None:
     sys.stdout.write("FAIL: too many errors\n")
     for text, count in results.errors.most_common():
-        sys.stdout.write(f"FAIL: ERROR({shown(text)}) -> {count}\n")
+        sys.stdout.write(f"FAIL: ERROR({escape_for_terminal(text)}) -> {count}\n")
 
 
-def _judge(results: Results, load: Load) -> int:
-    rate = len(results.seconds) / results.whole
-    slowest = max(results.seconds)
-    deviation = pstdev(results.seconds)
+def _report_perf_results(results: LoadTestResults, load: LoadProfile) -> int:
+    rate = len(results.latencies) / results.elapsed
+    slowest = max(results.latencies)
+    deviation = pstdev(results.latencies)
     if results.errors:
-        _show_errors(results)
-    marks = [
+        _print_error_counts(results)
+    checks = [
         (
-            rate > load.rate * _SHARE,
+            rate > load.rate * _MIN_THROUGHPUT_RATIO,
             "Throughput is",
             "FAIL: Throughput too low:",
             f"{rate:.0f} writes/s",
         ),
         (
-            slowest <= _SLOWEST,
+            slowest <= _MAX_LATENCY_SECONDS,
             "Slowest request took",
             "Slowest request took too long:",
             f"{slowest:f}s",
         ),
-        (deviation <= _DEVIATION, "Stddev is", "Stddev too high:", f"{deviation:f}s"),
+        (deviation <= _MAX_STDDEV_SECONDS, "Stddev is", "Stddev too high:", f"{deviation:f}s"),
     ]
-    for is_good, good, bad, value in marks:
-        sys.stdout.write(f"{f'PASS: {good}' if is_good else bad} {value}\n")
-    passed = all(mark[0] for mark in marks) and not results.errors
+    for is_good, pass_text, fail_text, value in checks:
+        sys.stdout.write(f"{f'PASS: {pass_text}' if is_good else fail_text} {value}\n")
+    passed = all(check[0] for check in checks) and not results.errors
     sys.stdout.write("PASS\n" if passed else "FAIL\n")
-    return 0 if passed else FAILED
+    return 0 if passed else EXIT_ERROR

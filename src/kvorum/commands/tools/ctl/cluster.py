@@ -1,82 +1,89 @@
-"""Commands for the cluster as a whole: ``alarm``, ``downgrade`` and ``move-leader``."""
+"""Commands for the cluster as a whole: ``alarm``, ``run_downgrade`` and ``move-leader``."""
 
 from __future__ import annotations
 
 from kvorum.client.methods import ALARM, DOWNGRADE, MOVE_LEADER, STATUS
-from kvorum.commands.tools.ctl.connection import Connection, check_words
-from kvorum.commands.tools.ctl.keys import hexadecimal
-from kvorum.commands.tools.ctl.show import UNNAMED, check_format, show
-from kvorum.commands.tools.errors import BAD_ARGUMENTS, Failure
+from kvorum.commands.tools.ctl.connection import Connection, require_args
+from kvorum.commands.tools.ctl.keys import parse_hex_int
+from kvorum.commands.tools.ctl.show import BASIC_FORMATS, check_output_format, print_response
+from kvorum.commands.tools.errors import EXIT_BAD_ARGS, CommandError
 from kvorum.commands.tools.options import Invocation
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.alarm import alarm_name
+from kvorum.member.alarm import get_alarm_name
 
 
-def alarms(call: Invocation) -> int:
-    check_words(call, 0, 0, "alarm list command accepts no arguments")
-    check_format(call)
-    answer = _alarms(Connection(call))
-    return show(call, answer, lambda: _alarm_lines(answer))
+def run_alarm_list(invocation: Invocation) -> int:
+    require_args(invocation, 0, 0, "alarm list command accepts no arguments")
+    check_output_format(invocation)
+    response = _fetch_alarms(Connection(invocation))
+    return print_response(invocation, response, lambda: _format_alarms(response))
 
 
-def _alarms(connection: Connection) -> pb.AlarmResponse:
+def _fetch_alarms(connection: Connection) -> pb.AlarmResponse:
     request = pb.AlarmRequest(action=pb.AlarmRequest.GET)
-    return connection.ask(ALARM, request, alone=True)
+    return connection.request(ALARM, request, allow_no_leader=True)
 
 
-def _alarm_lines(answer: pb.AlarmResponse) -> str:
+def _format_alarms(response: pb.AlarmResponse) -> str:
     return "".join(
-        f"memberID:{alarm.memberID} alarm:{alarm_name(alarm.alarm)}\n" for alarm in answer.alarms
+        f"memberID:{alarm.memberID} alarm:{get_alarm_name(alarm.alarm)}\n"
+        for alarm in response.alarms
     )
 
 
-def disarm(call: Invocation) -> int:
-    check_words(call, 0, 0, "alarm disarm command accepts no arguments")
-    check_format(call)
-    connection = Connection(call)
+def run_alarm_disarm(invocation: Invocation) -> int:
+    require_args(invocation, 0, 0, "alarm disarm command accepts no arguments")
+    check_output_format(invocation)
+    connection = Connection(invocation)
     cleared = pb.AlarmResponse()
-    for alarm in _alarms(connection).alarms:
+    for alarm in _fetch_alarms(connection).alarms:
         request = pb.AlarmRequest(
             action=pb.AlarmRequest.DEACTIVATE, memberID=alarm.memberID, alarm=alarm.alarm
         )
-        cleared.alarms.extend(connection.ask(ALARM, request).alarms)
-    return show(call, cleared, lambda: _alarm_lines(cleared))
+        cleared.alarms.extend(connection.request(ALARM, request).alarms)
+    return print_response(invocation, cleared, lambda: _format_alarms(cleared))
 
 
-def downgrade(call: Invocation) -> int:
-    """Run any subcommand of ``downgrade``. Its name is also the name of the request's action."""
-    name, version = call.command.name, ""
+def run_downgrade(invocation: Invocation) -> int:
+    """Run any subcommand of ``run_downgrade``. Its name is also the name of the request's action."""
+    name, version = invocation.command.name, ""
     if name != "cancel":
-        if not call.words:
-            raise Failure("TARGET_VERSION not provided", BAD_ARGUMENTS)
-        [version] = check_words(call, 1, 1, "too many arguments")
-    check_format(call, UNNAMED)
+        if not invocation.args:
+            raise CommandError("TARGET_VERSION not provided", EXIT_BAD_ARGS)
+        [version] = require_args(invocation, 1, 1, "too many arguments")
+    check_output_format(invocation, BASIC_FORMATS)
     action = pb.DowngradeRequest.DowngradeAction.Value(name.upper())
     request = pb.DowngradeRequest(action=action, version=version)
-    answer = Connection(call).ask(DOWNGRADE, request)
-    return show(
-        call, answer, lambda: f"Downgrade {name} success, cluster version {answer.version}\n"
+    response = Connection(invocation).request(DOWNGRADE, request)
+    return print_response(
+        invocation,
+        response,
+        lambda: f"Downgrade {name} success, cluster version {response.version}\n",
     )
 
 
-def move_leader(call: Invocation) -> int:
+def run_move_leader(invocation: Invocation) -> int:
     """Transfer leadership. Only the leader can do this, so find it among the endpoints."""
-    [word] = check_words(call, 1, 1, "move-leader command needs 1 argument")
-    check_format(call, UNNAMED)
+    [arg] = require_args(invocation, 1, 1, "move-leader command needs 1 argument")
+    check_output_format(invocation, BASIC_FORMATS)
     try:
-        member = hexadecimal(word, "ParseUint", 64)
+        member = parse_hex_int(arg, "ParseUint", 64)
     except ValueError as error:
-        raise Failure(str(error), BAD_ARGUMENTS) from None
-    connection = Connection(call)
+        raise CommandError(str(error), EXIT_BAD_ARGS) from None
+    connection = Connection(invocation)
     for name in connection.endpoints:
-        endpoint = connection.at(name)
-        status = connection.ask(STATUS, pb.StatusRequest(), at=endpoint)
+        endpoint = connection.make_endpoint(name)
+        status = connection.request(STATUS, pb.StatusRequest(), endpoint=endpoint)
         if status.leader == status.header.member_id:
             break
     else:
         names = " ".join(connection.endpoints)
-        raise Failure(f"no leader endpoint given at [{names}]", BAD_ARGUMENTS)
-    answer = connection.ask(MOVE_LEADER, pb.MoveLeaderRequest(targetID=member), at=endpoint)
-    return show(
-        call, answer, lambda: f"Leadership transferred from {status.leader:x} to {member:x}\n"
+        raise CommandError(f"no leader endpoint given at [{names}]", EXIT_BAD_ARGS)
+    response = connection.request(
+        MOVE_LEADER, pb.MoveLeaderRequest(targetID=member), endpoint=endpoint
+    )
+    return print_response(
+        invocation,
+        response,
+        lambda: f"Leadership transferred from {status.leader:x} to {member:x}\n",
     )

@@ -13,19 +13,19 @@ from kvorum.commands.tools.options import (
     UINT,
     Command,
     Flag,
-    under,
+    set_help_section,
 )
 from kvorum.commands.tools.program import (
     ARCHIVE_FLAGS,
     COMPLETION_COMMAND,
+    EXPORT_FLAGS,
     HELP_COMMAND,
-    KEY_FILE_FLAGS,
     VERSION_COMMAND,
 )
 
-BACKUP_KEEP: Final = "2d,30daily,12monthly"
-_KEYS: Final = ".ctl.completing:keys"
-_FORMATS: Final = ("fields", "json", "protobuf", "simple", "table")
+DEFAULT_BACKUP_KEEP: Final = "2d,30daily,12monthly"
+_KEY_COMPLETER: Final = ".ctl.completing:keys"
+_OUTPUT_FORMATS: Final = ("fields", "json", "protobuf", "simple", "table")
 
 GLOBAL_FLAGS: Final = (
     Flag("auth-jwt-token", STRING, "JWT to authenticate with, instead of a user and password"),
@@ -69,14 +69,18 @@ GLOBAL_FLAGS: Final = (
         STRING,
         "user, as name or name:password; if the password is missing, you are asked for it",
     ),
-    Flag("write-out", STRING, "output format", short="w", default="simple", choices=_FORMATS),
+    Flag(
+        "write-out", STRING, "output format", short="w", default="simple", choices=_OUTPUT_FORMATS
+    ),
 )
 
-_PREFIX: Final = Flag("prefix", BOOL, "all keys that start with this one")
-_FROM_KEY: Final = Flag("from-key", BOOL, "this key and all keys after it")
-_PREVIOUS: Final = Flag("prev-kv", BOOL, "also print the previous value")
-_CLUSTER: Final = Flag("cluster", BOOL, "use all members of the cluster instead of --endpoints")
-_CONSISTENCY: Final = Flag(
+_PREFIX_FLAG: Final = Flag("prefix", BOOL, "all keys that start with this one")
+_FROM_KEY_FLAG: Final = Flag("from-key", BOOL, "this key and all keys after it")
+_PREV_KV_FLAG: Final = Flag("prev-kv", BOOL, "also print the previous value")
+_CLUSTER_FLAG: Final = Flag(
+    "cluster", BOOL, "use all members of the cluster instead of --endpoints"
+)
+_CONSISTENCY_FLAG: Final = Flag(
     "consistency",
     STRING,
     "l (linearizable) for the latest data; s (serializable) for one member's data, which "
@@ -85,13 +89,13 @@ _CONSISTENCY: Final = Flag(
     choices=("l", "s"),
 )
 
-GET: Final = Command(
+GET_COMMAND: Final = Command(
     "get <key> [range_end]",
     "Print a key or a range of keys",
     ".ctl.keys:get",
-    _CONSISTENCY,
+    _CONSISTENCY_FLAG,
     Flag("count-only", BOOL, "print only the number of keys; requires -w fields"),
-    _FROM_KEY,
+    _FROM_KEY_FLAG,
     Flag("keys-only", BOOL, "print only the keys"),
     Flag("limit", INT, "maximum number of keys"),
     Flag("max-create-rev", INT, "only keys created at this revision or earlier"),
@@ -99,7 +103,7 @@ GET: Final = Command(
     Flag("min-create-rev", INT, "only keys created at this revision or later"),
     Flag("min-mod-rev", INT, "only keys last changed at this revision or later"),
     Flag("order", STRING, "sort order: ASCEND or DESCEND", choices=("ASCEND", "DESCEND")),
-    _PREFIX,
+    _PREFIX_FLAG,
     Flag("print-value-only", BOOL, "print only the values; requires -w simple"),
     Flag("rev", INT, "read the data as of this revision"),
     Flag(
@@ -109,38 +113,38 @@ GET: Final = Command(
         choices=("CREATE", "KEY", "MODIFY", "VALUE", "VERSION"),
     ),
     Flag("stream", BOOL, "receive the result in parts; requires etcd 3.7 or Kvorum"),
-    complete=_KEYS,
+    complete=_KEY_COMPLETER,
 )
-PUT: Final = Command(
+PUT_COMMAND: Final = Command(
     "put <key> <value, or standard input>",
     "Write a key",
     ".ctl.keys:put",
     Flag("ignore-lease", BOOL, "keep the lease of the key"),
     Flag("ignore-value", BOOL, "keep the value of the key"),
     Flag("lease", STRING, "hexadecimal ID of the lease to attach the key to", default="0"),
-    _PREVIOUS,
-    complete=_KEYS,
+    _PREV_KV_FLAG,
+    complete=_KEY_COMPLETER,
 )
-DELETE: Final = Command(
+DELETE_COMMAND: Final = Command(
     "del <key> [range_end]",
     "Delete a key or a range of keys",
     ".ctl.keys:delete",
-    _FROM_KEY,
-    _PREFIX,
-    _PREVIOUS,
+    _FROM_KEY_FLAG,
+    _PREFIX_FLAG,
+    _PREV_KV_FLAG,
     Flag("range", BOOL, "delete a range without waiting 2s first"),
-    complete=_KEYS,
+    complete=_KEY_COMPLETER,
 )
-WATCH: Final = Command(
+WATCH_COMMAND: Final = Command(
     "watch [key] [range_end] [-- command args...]",
     "Print changes to a key or a range, or run a command for each change",
     ".ctl.watching:watch",
     Flag("interactive", BOOL, "read watch commands from standard input", short="i"),
-    _PREFIX,
-    _PREVIOUS,
+    _PREFIX_FLAG,
+    _PREV_KV_FLAG,
     Flag("progress-notify", BOOL, "print progress notifications while there are no changes"),
     Flag("rev", INT, "start at this revision"),
-    complete=_KEYS,
+    complete=_KEY_COMPLETER,
 )
 _KEY_COMMANDS: Final = (
     Command(
@@ -149,23 +153,25 @@ _KEY_COMMANDS: Final = (
         ".ctl.keys:compact",
         Flag("physical", BOOL, "wait until the history has been deleted from the database"),
     ),
-    DELETE,
-    Command("edit <key>", "Edit a value in your editor", ".ctl.editing:edit", complete=_KEYS),
+    DELETE_COMMAND,
+    Command(
+        "edit <key>", "Edit a value in your editor", ".ctl.editing:edit", complete=_KEY_COMPLETER
+    ),
     Command(
         "export [prefix]",
         "Print all keys with a prefix as JSON or YAML",
         ".ctl.transfer:export",
-        *KEY_FILE_FLAGS,
-        complete=_KEYS,
+        *EXPORT_FLAGS,
+        complete=_KEY_COMPLETER,
     ),
-    GET,
+    GET_COMMAND,
     Command(
         "history [prefix]",
         "Show who wrote or deleted keys, and when",
         ".ctl.history:history",
         Flag("after", UINT, "show changes after this revision, instead of --since"),
         Flag("since", DURATION, "how far to look back", default=3600.0),
-        complete=_KEYS,
+        complete=_KEY_COMPLETER,
     ),
     Command(
         "import [file, or standard input]",
@@ -198,13 +204,13 @@ _KEY_COMMANDS: Final = (
             ),
         ),
     ),
-    PUT,
+    PUT_COMMAND,
     Command(
         "tree [prefix]",
         "Show keys as a tree, split at slashes",
         ".ctl.tree:tree",
         Flag("depth", INT, "maximum number of levels; below them, only count the keys"),
-        complete=_KEYS,
+        complete=_KEY_COMPLETER,
     ),
     Command(
         "undo <prefix>",
@@ -218,7 +224,7 @@ _KEY_COMMANDS: Final = (
         Flag("from", STRING, "backup archive to read from, if the history was compacted"),
         Flag("yes", BOOL, "do not ask for confirmation"),
         *ARCHIVE_FLAGS,
-        complete=_KEYS,
+        complete=_KEY_COMPLETER,
     ),
     Command(
         "txn",
@@ -226,10 +232,10 @@ _KEY_COMMANDS: Final = (
         ".ctl.txn:txn",
         Flag("interactive", BOOL, "show prompts for each part of the transaction", short="i"),
     ),
-    WATCH,
+    WATCH_COMMAND,
 )
 
-_PEER_URLS: Final = Flag(
+_PEER_URLS_FLAG: Final = Flag(
     "peer-urls", STRING, "URLs at which other members can reach it, separated by commas"
 )
 _CLUSTER_COMMANDS: Final = (
@@ -260,7 +266,7 @@ _CLUSTER_COMMANDS: Final = (
                     "keep",
                     STRING,
                     "which backups to keep, like the server's --backup-keep",
-                    default=BACKUP_KEEP,
+                    default=DEFAULT_BACKUP_KEEP,
                 ),
                 Flag("recipient", STRING, "public key (age) to encrypt the backups for"),
                 Flag(
@@ -293,7 +299,7 @@ _CLUSTER_COMMANDS: Final = (
         "defrag",
         "Release unused space in the members' databases",
         ".ctl.endpoints:defrag",
-        _CLUSTER,
+        _CLUSTER_FLAG,
     ),
     Command(
         "doctor",
@@ -316,7 +322,7 @@ _CLUSTER_COMMANDS: Final = (
     Command(
         "endpoint",
         "Check members individually",
-        shared=(_CLUSTER,),
+        shared_flags=(_CLUSTER_FLAG,),
         commands=(
             Command(
                 "hashkv",
@@ -352,9 +358,9 @@ _CLUSTER_COMMANDS: Final = (
                 "Add a member before you start it",
                 ".ctl.members:add",
                 Flag("learner", BOOL, "add it as a learner, which cannot vote yet"),
-                _PEER_URLS,
+                _PEER_URLS_FLAG,
             ),
-            Command("list", "List the members", ".ctl.members:show_all", _CONSISTENCY),
+            Command("list", "List the members", ".ctl.members:show_all", _CONSISTENCY_FLAG),
             Command(
                 "promote <member id>",
                 "Promote a learner to a voting member",
@@ -375,7 +381,7 @@ _CLUSTER_COMMANDS: Final = (
                 "update <member id>",
                 "Change the peer URLs of a member",
                 ".ctl.members:update",
-                _PEER_URLS,
+                _PEER_URLS_FLAG,
             ),
         ),
     ),
@@ -400,7 +406,7 @@ _CLUSTER_COMMANDS: Final = (
     ),
 )
 
-_QUEUE_COMMANDS: Final = (
+_CONCURRENCY_COMMANDS: Final = (
     Command(
         "elect <name> [proposal]",
         "Take part in an election, or watch who leads",
@@ -415,8 +421,10 @@ _QUEUE_COMMANDS: Final = (
     ),
 )
 
-_PERMISSION_RANGE: Final = (_FROM_KEY, _PREFIX)
-_ASKS: Final = Flag("interactive", BOOL, "ask for the password interactively", default=True)
+_PERMISSION_RANGE_FLAGS: Final = (_FROM_KEY_FLAG, _PREFIX_FLAG)
+_PASSWORD_PROMPT_FLAG: Final = Flag(
+    "interactive", BOOL, "ask for the password interactively", default=True
+)
 _USER_COMMANDS: Final = (
     Command(
         "auth",
@@ -446,14 +454,14 @@ _USER_COMMANDS: Final = (
                 "grant-permission <role> read|write|readwrite <key> [range_end]",
                 "Allow a role to read or write keys",
                 ".ctl.roles:grant",
-                *_PERMISSION_RANGE,
+                *_PERMISSION_RANGE_FLAGS,
             ),
             Command("list", "List all roles", ".ctl.roles:show_all"),
             Command(
                 "revoke-permission <role> <key> [range_end]",
                 "Revoke a permission from a role",
                 ".ctl.roles:revoke",
-                *_PERMISSION_RANGE,
+                *_PERMISSION_RANGE_FLAGS,
             ),
         ),
     ),
@@ -465,7 +473,7 @@ _USER_COMMANDS: Final = (
                 "add <name, or name:password>",
                 "Create a user",
                 ".ctl.users:add",
-                _ASKS,
+                _PASSWORD_PROMPT_FLAG,
                 Flag("new-user-password", STRING, "password of the new user"),
                 Flag(
                     "no-password",
@@ -483,7 +491,10 @@ _USER_COMMANDS: Final = (
             Command("grant-role <name> <role>", "Grant a role to a user", ".ctl.users:grant"),
             Command("list", "List all users", ".ctl.users:show_all"),
             Command(
-                "passwd <name>", "Change a user's password", ".ctl.users:change_password", _ASKS
+                "passwd <name>",
+                "Change a user's password",
+                ".ctl.users:change_password",
+                _PASSWORD_PROMPT_FLAG,
             ),
             Command("revoke-role <name> <role>", "Revoke a role from a user", ".ctl.users:revoke"),
         ),
@@ -491,7 +502,7 @@ _USER_COMMANDS: Final = (
 )
 
 
-def _load_flags(prefix: str) -> tuple[Flag, ...]:
+def _make_load_test_flags(prefix: str) -> tuple[Flag, ...]:
     return (
         Flag("auto-compact", BOOL, "compact the history after the test"),
         Flag("auto-defrag", BOOL, "defragment the members after the test"),
@@ -515,13 +526,13 @@ _OTHER_COMMANDS: Final = (
                 "datascale",
                 "Measure how much memory keys take",
                 ".ctl.check:datascale",
-                *_load_flags("/etcdctl-check-datascale/"),
+                *_make_load_test_flags("/etcdctl-check-datascale/"),
             ),
             Command(
                 "perf",
                 "Measure for one minute whether writes are fast enough",
                 ".ctl.check:perf",
-                *_load_flags("/etcdctl-check-perf/"),
+                *_make_load_test_flags("/etcdctl-check-perf/"),
             ),
         ),
     ),
@@ -552,15 +563,15 @@ _OTHER_COMMANDS: Final = (
     VERSION_COMMAND,
 )
 
-TOOL: Final = Command(
+ROOT_COMMAND: Final = Command(
     "kvorumctl",
     "A command line client for Kvorum and etcd.",
-    shared=GLOBAL_FLAGS,
+    shared_flags=GLOBAL_FLAGS,
     commands=(
-        *under("Keys and values", *_KEY_COMMANDS),
-        *under("The cluster", *_CLUSTER_COMMANDS),
-        *under("Locks and elections", *_QUEUE_COMMANDS),
-        *under("Users and roles", *_USER_COMMANDS),
+        *set_help_section("Keys and values", *_KEY_COMMANDS),
+        *set_help_section("The cluster", *_CLUSTER_COMMANDS),
+        *set_help_section("Locks and elections", *_CONCURRENCY_COMMANDS),
+        *set_help_section("Users and roles", *_USER_COMMANDS),
         *_OTHER_COMMANDS,
     ),
 )

@@ -8,52 +8,56 @@ from typing import Final
 
 from kvorum.client.errors import Error
 from kvorum.client.methods import RANGE
-from kvorum.commands.tools.ctl.connection import Connection, raw
-from kvorum.commands.tools.ctl.own import add_own_member
-from kvorum.commands.tools.environ import add_environment
-from kvorum.commands.tools.errors import Failure
+from kvorum.commands.tools.ctl.connection import Connection, encode_arg
+from kvorum.commands.tools.ctl.own import apply_local_member_defaults
+from kvorum.commands.tools.environ import apply_env_flags
+from kvorum.commands.tools.errors import CommandError
 from kvorum.commands.tools.options import Invocation
-from kvorum.common.keyranges import end_of
+from kvorum.common.keyranges import get_prefix_range_end
 from kvorum.common.pb import etcdserverpb as pb
 
-_MOST: Final = 200
+_MAX_REQUESTS: Final = 200
 """The maximum number of requests. Keys that they do not find are not offered."""
-_PAGE: Final = 100
-_SECONDS: Final = 1.0
+_PAGE_SIZE: Final = 100
+_TIMEOUT_SECONDS: Final = 1.0
 """The timeout of each request, which is short because a person is waiting."""
 
 
-def keys(call: Invocation) -> Iterable[str]:
+def complete_keys(invocation: Invocation) -> Iterable[str]:
     """Return the keys that start with the last word, up to their next slash."""
     # The commands accept a key, and some also the end of a range.
-    if len(call.words) > 2:
+    if len(invocation.args) > 2:
         return []
     try:
         # Warnings about variables are not visible, because the shell scripts discard standard
         # error.
-        add_environment(call, os.environ)
-        add_own_member(call, os.environ)
-        call.given["command-timeout"] = _SECONDS
-        return list(_parts(Connection(call), raw(call.words[-1])))
-    except (Error, Failure):
+        apply_env_flags(invocation, os.environ)
+        apply_local_member_defaults(invocation, os.environ)
+        invocation.explicit_flags["command-timeout"] = _TIMEOUT_SECONDS
+        return list(_iter_key_completions(Connection(invocation), encode_arg(invocation.args[-1])))
+    except (Error, CommandError):
         # A shell would print errors into the line that the user is typing.
         return []
 
 
-def _parts(connection: Connection, begun: bytes) -> Iterator[str]:
-    """Yield the next part of all keys that start with ``begun``. After a part was found, continue
+def _iter_key_completions(connection: Connection, prefix: bytes) -> Iterator[str]:
+    """Yield the next part of all keys that start with ``prefix``. After a part was found, continue
     with the first key after it, because there may be millions of keys below it."""
-    start, end = begun or b"\0", end_of(begun)
-    for _ in range(_MOST):
-        request = pb.RangeRequest(key=start, range_end=end, limit=_PAGE, keys_only=True)
-        answer = connection.ask(RANGE, request)
-        found = b""
-        for pair in answer.kvs:
-            if found.endswith(b"/") and pair.key.startswith(found):
+    start, end = prefix or b"\0", get_prefix_range_end(prefix)
+    for _ in range(_MAX_REQUESTS):
+        request = pb.RangeRequest(key=start, range_end=end, limit=_PAGE_SIZE, keys_only=True)
+        response = connection.request(RANGE, request)
+        completion = b""
+        for pair in response.kvs:
+            if completion.endswith(b"/") and pair.key.startswith(completion):
                 continue
-            slash = pair.key.find(b"/", len(begun))
-            found = pair.key if slash < 0 else pair.key[: slash + 1]
-            yield os.fsdecode(found)
-        if not answer.more:
+            slash = pair.key.find(b"/", len(prefix))
+            completion = pair.key if slash < 0 else pair.key[: slash + 1]
+            yield os.fsdecode(completion)
+        if not response.more:
             return
-        start = end_of(found) if found.endswith(b"/") else answer.kvs[-1].key + b"\0"
+        start = (
+            get_prefix_range_end(completion)
+            if completion.endswith(b"/")
+            else response.kvs[-1].key + b"\0"
+        )

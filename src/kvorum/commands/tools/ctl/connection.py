@@ -8,24 +8,24 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from kvorum.client.blocking.transport import Transport
 from kvorum.client.session import Endpoint, Session
-from kvorum.client.settings import Settings, parse_endpoint, parse_login
-from kvorum.commands.tools.ctl.show import check_format, show
-from kvorum.commands.tools.errors import BAD_ARGUMENTS, BAD_CONNECTION, Failure
+from kvorum.client.settings import ClientSettings, parse_endpoint, parse_login
+from kvorum.commands.tools.ctl.show import check_output_format, print_response
+from kvorum.commands.tools.errors import EXIT_BAD_ARGS, EXIT_BAD_CONNECTION, CommandError
 from kvorum.commands.tools.options import Invocation
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
-    from kvorum.client.methods import Method
-    from kvorum.common.net.credentials import Credentials
+    from kvorum.client.methods import RpcMethod
+    from kvorum.common.net.credentials import TlsCredentials
     from kvorum.common.net.urls import URL
 
 M = TypeVar("M")
 
-_LARGEST_REQUEST: Final = 2 << 20
-_LARGEST_ANSWER: Final = (1 << 31) - 1
+_MAX_REQUEST_BYTES: Final = 2 << 20
+_MAX_RESPONSE_BYTES: Final = (1 << 31) - 1
 """etcdctl's limits, in bytes."""
-_LEAST_PING: Final = 6.0
+_MIN_PING_INTERVAL_SECONDS: Final = 6.0
 """The minimum interval between pings, in seconds. etcd closes connections that ping more often than
 every 5 s."""
 
@@ -34,46 +34,48 @@ class Connection:
     """Sends requests to the servers that the flags specify, and blocks until they respond. Raises
     the client's errors."""
 
-    def __init__(self, call: Invocation) -> None:
-        self.timeout: float = call["command-timeout"]
-        self.security = TlsFlags.read(call)
-        self.endpoints: list[str] = list(call["endpoints"])
-        self.session = Session(make_settings(call, self.endpoints, self.security))
+    def __init__(self, invocation: Invocation) -> None:
+        self.timeout: float = invocation["command-timeout"]
+        self.tls = TlsFlags.from_invocation(invocation)
+        self.endpoints: list[str] = list(invocation["endpoints"])
+        self.session = Session(make_client_settings(invocation, self.endpoints, self.tls))
         self._transport = Transport(self.session)
-        self._largest_request: int = call["max-request-bytes"] or _LARGEST_REQUEST
-        self._largest_answer: int = call["max-recv-bytes"] or _LARGEST_ANSWER
+        self._max_request_bytes: int = invocation["max-request-bytes"] or _MAX_REQUEST_BYTES
+        self._max_response_bytes: int = invocation["max-recv-bytes"] or _MAX_RESPONSE_BYTES
 
-    def ask(
+    def request(
         self,
-        method: Method[M],
+        method: RpcMethod[M],
         request: Message,
         *,
-        at: Endpoint | None = None,
-        alone: bool = False,
+        endpoint: Endpoint | None = None,
+        allow_no_leader: bool = False,
     ) -> M:
-        """Send a request to any of the servers, or to the one ``at`` an endpoint, and return the
+        """Send a request to any of the servers, or to the one ``endpoint`` an endpoint, and return the
         response."""
         size = request.ByteSize()
-        if size > self._largest_request:
-            raise _too_large("trying to send", size, self._largest_request)
-        plan = self.session.ask(method, request, self.timeout, at=at, alone=alone)
-        answer = self._transport.run(plan)
-        size = answer.ByteSize()  # type: ignore[attr-defined]
+        if size > self._max_request_bytes:
+            raise _make_too_large_error("trying to send", size, self._max_request_bytes)
+        operation = self.session.call(
+            method, request, self.timeout, at=endpoint, leaderless=allow_no_leader
+        )
+        response = self._transport.run(operation)
+        size = response.ByteSize()  # type: ignore[attr-defined]
         # A negative limit means no limit.
-        if size > self._largest_answer >= 0:
-            raise _too_large("received", size, self._largest_answer)
-        return answer
+        if size > self._max_response_bytes >= 0:
+            raise _make_too_large_error("received", size, self._max_response_bytes)
+        return response
 
-    def at(self, name: str) -> Endpoint:
+    def make_endpoint(self, address: str) -> Endpoint:
         """Return the endpoint for an address in the format that ``--endpoints`` accepts."""
-        return Endpoint(endpoint_url(name, self.security), is_given=True)
+        return Endpoint(parse_endpoint_url(address, self.tls), is_configured=True)
 
 
-def _too_large(what: str, size: int, most: int) -> Failure:
-    text = f"{what} message larger than max ({size} vs. {most})"
-    if what == "received":
+def _make_too_large_error(action: str, size: int, limit: int) -> CommandError:
+    text = f"{action} message larger than max ({size} vs. {limit})"
+    if action == "received":
         text = f"grpc: {text}"
-    return Failure(f"rpc error: code = ResourceExhausted desc = {text}")
+    return CommandError(f"rpc error: code = ResourceExhausted desc = {text}")
 
 
 class TlsFlags(NamedTuple):
@@ -82,93 +84,99 @@ class TlsFlags(NamedTuple):
     cacert: str
     cert: str
     key: str
-    plain: bool
+    insecure_transport: bool
     """Whether to connect without TLS if the address has no scheme and no certificates are given."""
-    unchecked: bool
+    skip_verify: bool
 
     @classmethod
-    def read(cls, call: Invocation, prefix: str = "") -> TlsFlags:
+    def from_invocation(cls, invocation: Invocation, prefix: str = "") -> TlsFlags:
         """Read the flags. ``prefix`` is ``dest-`` for a mirror's destination cluster."""
         return cls(
-            call[f"{prefix}cacert"],
-            call[f"{prefix}cert"],
-            call[f"{prefix}key"],
-            call[f"{prefix}insecure-transport"],
-            call["insecure-skip-tls-verify"],
+            invocation[f"{prefix}cacert"],
+            invocation[f"{prefix}cert"],
+            invocation[f"{prefix}key"],
+            invocation[f"{prefix}insecure-transport"],
+            invocation["insecure-skip-tls-verify"],
         )
 
     @property
-    def is_wanted(self) -> bool:
-        return bool(self.cacert or self.cert or self.key) or self.unchecked or not self.plain
+    def is_enabled(self) -> bool:
+        return (
+            bool(self.cacert or self.cert or self.key)
+            or self.skip_verify
+            or not self.insecure_transport
+        )
 
-    def credentials(self) -> Credentials:
-        from kvorum.common.net.credentials import Credentials
-        from kvorum.common.net.tls.rules import Rules
+    def load_credentials(self) -> TlsCredentials:
+        from kvorum.common.net.credentials import TlsCredentials
+        from kvorum.common.net.tls.rules import TlsConfig
 
-        rules = Rules(
+        policy = TlsConfig(
             ca_file=self.cacert,
             cert_file=self.cert,
             key_file=self.key,
-            wants_certificate=not self.unchecked,
+            verify_peer=not self.skip_verify,
         )
         try:
-            return Credentials(rules)
+            return TlsCredentials(policy)
         except ValueError as error:
-            raise Failure(str(error), BAD_ARGUMENTS) from None
+            raise CommandError(str(error), EXIT_BAD_ARGS) from None
 
 
-def make_settings(
-    call: Invocation, endpoints: list[str], security: TlsFlags, prefix: str = ""
-) -> Settings:
+def make_client_settings(
+    invocation: Invocation, endpoints: list[str], tls: TlsFlags, prefix: str = ""
+) -> ClientSettings:
     """Return the client's settings for these flags. ``prefix`` is ``dest-`` for the user of a
     mirror's destination cluster."""
-    if bool(security.cert) != bool(security.key):
-        raise Failure(
-            "KeyFile and CertFile must both be present"
-            f"[key: {security.key}, cert: {security.cert}]",
-            BAD_ARGUMENTS,
+    if bool(tls.cert) != bool(tls.key):
+        raise CommandError(
+            f"KeyFile and CertFile must both be present[key: {tls.key}, cert: {tls.cert}]",
+            EXIT_BAD_ARGS,
         )
-    if not prefix and call["discovery-srv"]:
-        from kvorum.commands.tools.ctl.discovery import discover
+    if not prefix and invocation["discovery-srv"]:
+        from kvorum.commands.tools.ctl.discovery import discover_srv_endpoints
 
         # Change the list in place, because it is also `Connection.endpoints`.
-        endpoints[:] = discover(call)
-    urls = tuple(dict.fromkeys(endpoint_url(name, security) for name in endpoints))
+        endpoints[:] = discover_srv_endpoints(invocation)
+    urls = tuple(dict.fromkeys(parse_endpoint_url(address, tls) for address in endpoints))
     if not urls:
-        raise Failure("etcdclient: no available endpoints", BAD_CONNECTION)
+        raise CommandError("etcdclient: no available endpoints", EXIT_BAD_CONNECTION)
     # A token replaces the user and the password.
-    token = "" if prefix else call["auth-jwt-token"]
-    user, password = ("", "") if token else _login(call, prefix)
-    return Settings(
+    token = "" if prefix else invocation["auth-jwt-token"]
+    user, password = ("", "") if token else _get_user_and_password(invocation, prefix)
+    return ClientSettings(
         urls,
         user,
         password,
-        security.credentials() if security.is_wanted or any(url.is_tls for url in urls) else None,
-        call["command-timeout"],
+        tls.load_credentials() if tls.is_enabled or any(url.is_tls for url in urls) else None,
+        invocation["command-timeout"],
         token,
-        connect_time=call["dial-timeout"] or call["command-timeout"],
-        keepalive=(max(call["keepalive-time"], _LEAST_PING), call["keepalive-timeout"]),
+        connect_timeout=invocation["dial-timeout"] or invocation["command-timeout"],
+        keepalive=(
+            max(invocation["keepalive-time"], _MIN_PING_INTERVAL_SECONDS),
+            invocation["keepalive-timeout"],
+        ),
         # As in etcdctl, only the given endpoints are used.
-        discovers=False,
+        discover_endpoints=False,
     )
 
 
-def endpoint_url(name: str, security: TlsFlags) -> URL:
+def parse_endpoint_url(address: str, tls: TlsFlags) -> URL:
     try:
-        return parse_endpoint(name, secure=security.is_wanted)
+        return parse_endpoint(address, secure=tls.is_enabled)
     except ValueError as error:
         # etcdctl accepts such an address, and then fails to connect.
-        raise Failure(str(error)) from None
+        raise CommandError(str(error)) from None
 
 
-def _login(call: Invocation, prefix: str) -> tuple[str, str]:
-    user, password = parse_login(call[f"{prefix}user"], call[f"{prefix}password"])
+def _get_user_and_password(invocation: Invocation, prefix: str) -> tuple[str, str]:
+    user, password = parse_login(invocation[f"{prefix}user"], invocation[f"{prefix}password"])
     if user and password is None:
-        password = ask_secret("Destination Password: " if prefix else "Password: ")
+        password = prompt_password("Destination Password: " if prefix else "Password: ")
     return user, password or ""
 
 
-def ask_secret(prompt: str) -> str:
+def prompt_password(prompt: str) -> str:
     """Read a line from standard input. A terminal does not show what is typed."""
     sys.stdout.write(prompt)
     sys.stdout.flush()
@@ -178,33 +186,35 @@ def ask_secret(prompt: str) -> str:
         import termios
 
         terminal = sys.stdin.fileno()
-        shown = termios.tcgetattr(terminal)
-        hidden = [*shown[:3], shown[3] & ~termios.ECHO, *shown[4:]]
-        termios.tcsetattr(terminal, termios.TCSADRAIN, hidden)
+        original = termios.tcgetattr(terminal)
+        no_echo = [*original[:3], original[3] & ~termios.ECHO, *original[4:]]
+        termios.tcsetattr(terminal, termios.TCSADRAIN, no_echo)
         try:
             line = sys.stdin.readline()
         finally:
-            termios.tcsetattr(terminal, termios.TCSADRAIN, shown)
+            termios.tcsetattr(terminal, termios.TCSADRAIN, original)
     sys.stdout.write("\n")
     return line.rstrip("\r\n")
 
 
-def raw(word: str) -> bytes:
+def encode_arg(arg: str) -> bytes:
     """Return the original bytes of a word on the command line."""
-    return os.fsencode(word)
+    return os.fsencode(arg)
 
 
-def carry_out(call: Invocation, method: Method[Any], request: Message, text: str) -> int:
+def send_and_print(
+    invocation: Invocation, method: RpcMethod[Any], request: Message, text: str
+) -> int:
     """Send a request and print the response. ``text`` is the output in the simple format. Return
     the exit code 0. Raises Failure for an unknown format before anything is sent."""
-    check_format(call)
-    answer = Connection(call).ask(method, request)
-    return show(call, answer, lambda: text)
+    check_output_format(invocation)
+    response = Connection(invocation).request(method, request)
+    return print_response(invocation, response, lambda: text)
 
 
-def check_words(call: Invocation, least: int, most: int, text: str) -> list[str]:
+def require_args(invocation: Invocation, min_count: int, max_count: int, text: str) -> list[str]:
     """Return the positional arguments. Raises Failure with ``text`` if there are too few or too
     many."""
-    if not least <= len(call.words) <= most:
-        raise Failure(text, BAD_ARGUMENTS)
-    return call.words
+    if not min_count <= len(invocation.args) <= max_count:
+        raise CommandError(text, EXIT_BAD_ARGS)
+    return invocation.args

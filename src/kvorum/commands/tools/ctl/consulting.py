@@ -18,80 +18,96 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Final, NamedTuple
 
-from kvorum.client.errors import Denied, Error
+from kvorum.client.errors import AccessDenied, Error
 from kvorum.commands.tools.ctl.connection import Connection
-from kvorum.commands.tools.ctl.failures import failure
+from kvorum.commands.tools.ctl.failures import to_command_error
 from kvorum.commands.tools.ctl.insights import (
     DIAGNOSE,
     UNKNOWN_METHOD,
-    ask_member,
-    silence_of,
-    with_flags,
+    describe_unreachable,
+    override_flags,
+    query_member,
 )
-from kvorum.commands.tools.ctl.local import add_launches, recognize
-from kvorum.commands.tools.ctl.own import OTHER_MEMBERS
+from kvorum.commands.tools.ctl.local import add_local_launch_info, identify_members_from_files
+from kvorum.commands.tools.ctl.own import OTHER_MEMBERS_KEY
 from kvorum.commands.tools.options import Invocation
 from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.rules.diagnosis import diagnose, diagnose_with_evidence, revised
-from kvorum.sidecar.insight.rules.scene import Scene, Writability, settled
-from kvorum.sidecar.insight.rules.validation import validate
+from kvorum.sidecar.insight.rules.diagnosis import (
+    diagnose_cluster,
+    diagnose_with_evidence,
+    rerun_diagnosis,
+)
+from kvorum.sidecar.insight.rules.scene import (
+    ClusterState,
+    WriteAvailability,
+    reconcile_member_reports,
+)
+from kvorum.sidecar.insight.rules.validation import sanitize_member_report
 
-UNKNOWN: Final = 3
+EXIT_UNKNOWN: Final = 3
 """The exit code if there is no verdict."""
-SHORT_WAIT: Final = 0.5
+SHORT_WAIT_SECONDS: Final = 0.5
 """Seconds to wait for the other members once a diagnosis shows that writes work."""
-LONG_WAIT: Final = 1.8
+LONG_WAIT_SECONDS: Final = 1.8
 """Seconds that members get from their request on, if no diagnosis shows that writes work, or if
 they are asked late. A member needs a second to find out that it cannot reach another one."""
-LOGIN_AGAIN: Final = 1.2
+LOGIN_RETRY_SECONDS: Final = 1.2
 """Seconds without a diagnosis after which the members are asked again, if a login is required. A
 login that went to a leader that has just failed gets no response."""
-WRONG_CLOCK: Final = 30.0
+MIN_CLOCK_SKEW_SECONDS: Final = 30.0
 """Seconds. The times of two diagnoses only show differences between clocks that are this large."""
-_OUTSIDE: Final = ""
+_EXTERNAL_VIEW: Final = ""
 """Takes the place of an endpoint for the view from outside."""
-_INCOMPLETE: Final = pb.Finding(
+_INCOMPLETE_FINDING: Final = pb.Finding(
     rule="incomplete",
     severity=pb.WARNING,
     fault="Some checks were skipped, because no member's sidecar process responded in time.",
     figures="This does not affect clients. The machines may be very busy.",
     command="kvorumctl doctor --command-timeout=30s",
 )
-_RANKS: Final = {Writability.UNKNOWN: 0, Writability.REFUSED: 1, Writability.WORK: 2}
+_WRITABILITY_RANKS: Final = {
+    WriteAvailability.UNKNOWN: 0,
+    WriteAvailability.REFUSED: 1,
+    WriteAvailability.AVAILABLE: 2,
+}
 
 
-class Opinion(NamedTuple):
+class MemberDiagnosis(NamedTuple):
     """A member's diagnosis, and when it arrived on this machine's monotonic clock."""
 
     endpoint: str
-    found: pb.DiagnoseResponse
-    arrived: float
+    response: pb.DiagnoseResponse
+    received_at: float
 
     @property
-    def scene(self) -> Scene:
-        return _scene_of(self.found)
+    def cluster_state(self) -> ClusterState:
+        return _extract_cluster_state(self.response)
 
     @property
     def rank(self) -> tuple[int, bool, int]:
         """A majority that works is a fact, whatever a member that is cut off from it believes."""
-        scene = self.scene
-        return _RANKS[scene.writes], self.endpoint != _OUTSIDE, len(scene.witnesses)
+        state = self.cluster_state
+        return (
+            _WRITABILITY_RANKS[state.write_availability],
+            self.endpoint != _EXTERNAL_VIEW,
+            len(state.reporting_members),
+        )
 
     @property
-    def unheard(self) -> list[pb.MemberReport]:
+    def unreached_members(self) -> list[pb.MemberReport]:
         """The members that could add something to this diagnosis."""
         return [
             member
-            for member in self.found.members
+            for member in self.response.members
             if (member.silence or member.secondhand) and member.release != "etcd"
         ]
 
 
-def _scene_of(found: pb.DiagnoseResponse) -> Scene:
-    evidence = found.evidence
-    now = evidence.now or max((member.last_heard for member in found.members), default=0)
-    return Scene(
-        found.members,
+def _extract_cluster_state(response: pb.DiagnoseResponse) -> ClusterState:
+    evidence = response.evidence
+    now = evidence.now or max((member.last_heard for member in response.members), default=0)
+    return ClusterState(
+        response.members,
         now,
         evidence.revision,
         evidence.traffic if evidence.HasField("traffic") else None,
@@ -100,102 +116,129 @@ def _scene_of(found: pb.DiagnoseResponse) -> Scene:
     )
 
 
-class Consultation:
+class DiagnosisCollector:
     """Requests that run in threads. Those that are too slow are abandoned."""
 
-    def __init__(self, call: Invocation) -> None:
-        self.opinions: list[Opinion] = []
+    def __init__(self, invocation: Invocation) -> None:
+        self.diagnoses: list[MemberDiagnosis] = []
         self.errors: dict[str, Error] = {}
-        self._call = call
-        self._connection = connection = Connection(call)
+        self._invocation = invocation
+        self._connection = connection = Connection(invocation)
         self._results: SimpleQueue[tuple[str, pb.DiagnoseResponse | Exception]] = SimpleQueue()
         self._pending: list[str] = []
-        self._asked: set[str] = set()
-        self._began = time.monotonic()
-        self._end: float | None = None
-        self.known = [*connection.endpoints, *call.given.get(OTHER_MEMBERS, ())]
+        self._queried: set[str] = set()
+        self._started_at = time.monotonic()
+        self._deadline: float | None = None
+        self.endpoints = [
+            *connection.endpoints,
+            *invocation.explicit_flags.get(OTHER_MEMBERS_KEY, ()),
+        ]
 
-    def hold(self) -> None:
+    def collect(self) -> None:
         """Ask the known members, and any that they name but cannot reach. Return as soon as nothing
         is missing, or waiting is no longer worthwhile."""
-        self._ask(self.known, self._connection)
+        self._query_endpoints(self.endpoints, self._connection)
         if self._connection.session.settings.user:
-            self._collect(time.monotonic() + LOGIN_AGAIN)
-            if not self.opinions:
-                self._ask(set(self._pending) - {_OUTSIDE}, self._connection)
-        self._collect(None)
+            self._wait_for_results(time.monotonic() + LOGIN_RETRY_SECONDS)
+            if not self.diagnoses:
+                self._query_endpoints(set(self._pending) - {_EXTERNAL_VIEW}, self._connection)
+        self._wait_for_results(None)
 
-    def _ask(self, endpoints: Iterable[str], connection: Connection) -> None:
+    def _query_endpoints(self, endpoints: Iterable[str], connection: Connection) -> None:
         for name in dict.fromkeys(endpoints):
-            at = connection.at(name)
-            self._asked.add(str(at.url))
+            endpoint = connection.make_endpoint(name)
+            self._queried.add(str(endpoint.url))
             request = pb.DiagnoseRequest(evidence=True)
-            self._start(name, partial(ask_member, self._call, connection, DIAGNOSE, request, at=at))
+            self._start_query(
+                name,
+                partial(
+                    query_member, self._invocation, connection, DIAGNOSE, request, endpoint=endpoint
+                ),
+            )
 
-    def _start(self, name: str, ask: Callable[[], pb.DiagnoseResponse]) -> None:
-        def run() -> None:
+    def _start_query(self, name: str, query: Callable[[], pb.DiagnoseResponse]) -> None:
+        def run_query() -> None:
             try:
-                self._results.put((name, ask()))
+                self._results.put((name, query()))
             except Exception as error:
                 self._results.put((name, error))
 
         self._pending.append(name)
-        threading.Thread(target=run, name="doctor", daemon=True).start()
+        threading.Thread(target=run_query, name="doctor", daemon=True).start()
 
-    def _collect(self, until: float | None) -> None:
-        while self._pending and not any(self._is_complete(one) for one in self.opinions):
-            end = self._end or until
+    def _wait_for_results(self, until: float | None) -> None:
+        while self._pending and not any(
+            self._is_complete(diagnosis) for diagnosis in self.diagnoses
+        ):
+            deadline = self._deadline or until
             try:
-                name, result = self._results.get(timeout=end and max(0.0, end - time.monotonic()))
+                name, result = self._results.get(
+                    timeout=deadline and max(0.0, deadline - time.monotonic())
+                )
             except Empty:
                 return
             self._pending.remove(name)
             if isinstance(result, Error):
-                self._failed(name, result)
+                self._on_error(name, result)
             elif isinstance(result, Exception):
                 raise result
             else:
                 for report in result.members:
-                    validate(report)
-                self._heard(Opinion(name, result, time.monotonic()))
+                    sanitize_member_report(report)
+                self._on_diagnosis(MemberDiagnosis(name, result, time.monotonic()))
 
-    def _is_complete(self, opinion: Opinion) -> bool:
-        is_inside = opinion.endpoint != _OUTSIDE
-        return is_inside and not opinion.unheard and opinion.scene.writes is not Writability.UNKNOWN
+    def _is_complete(self, diagnosis: MemberDiagnosis) -> bool:
+        is_from_member = diagnosis.endpoint != _EXTERNAL_VIEW
+        return (
+            is_from_member
+            and not diagnosis.unreached_members
+            and diagnosis.cluster_state.write_availability is not WriteAvailability.UNKNOWN
+        )
 
-    def _failed(self, name: str, error: Error) -> None:
+    def _on_error(self, name: str, error: Error) -> None:
         self.errors[name] = error
-        is_needed = error.code == UNKNOWN_METHOD or (_is_late(error) and not self.opinions)
-        if is_needed and _OUTSIDE not in self._asked:
-            from kvorum.commands.tools.ctl.outside import seen_from_outside
+        is_needed = error.code == UNKNOWN_METHOD or (
+            _is_sidecar_timeout(error) and not self.diagnoses
+        )
+        if is_needed and _EXTERNAL_VIEW not in self._queried:
+            from kvorum.commands.tools.ctl.outside import probe_cluster_state
 
-            self._asked.add(_OUTSIDE)
-            call = self._like_this(endpoints=[name])
-            self._start(_OUTSIDE, lambda: diagnose_with_evidence(seen_from_outside(call)))
+            self._queried.add(_EXTERNAL_VIEW)
+            invocation = self._derive_invocation(endpoints=[name])
+            self._start_query(
+                _EXTERNAL_VIEW, lambda: diagnose_with_evidence(probe_cluster_state(invocation))
+            )
 
-    def _heard(self, opinion: Opinion) -> None:
-        self.opinions.append(opinion)
-        works = opinion.scene.writes is Writability.WORK
-        end = max(opinion.arrived + SHORT_WAIT, 0.0 if works else self._began + LONG_WAIT)
-        self._end = min(end, self._end or end)
-        if len(self.opinions) > 1 or opinion.endpoint == _OUTSIDE:
+    def _on_diagnosis(self, diagnosis: MemberDiagnosis) -> None:
+        self.diagnoses.append(diagnosis)
+        is_writable = diagnosis.cluster_state.write_availability is WriteAvailability.AVAILABLE
+        deadline = max(
+            diagnosis.received_at + SHORT_WAIT_SECONDS,
+            0.0 if is_writable else self._started_at + LONG_WAIT_SECONDS,
+        )
+        self._deadline = min(deadline, self._deadline or deadline)
+        if len(self.diagnoses) > 1 or diagnosis.endpoint == _EXTERNAL_VIEW:
             return
-        urls = (url for member in opinion.unheard for url in member.client_urls[:1])
-        first = str(self._connection.at(opinion.endpoint).url)
-        new = [url for url in urls if url not in self._asked and may_follow(url, first)]
+        urls = (url for member in diagnosis.unreached_members for url in member.client_urls[:1])
+        source_url = str(self._connection.make_endpoint(diagnosis.endpoint).url)
+        new = [
+            url for url in urls if url not in self._queried and is_safe_to_query(url, source_url)
+        ]
         if new:
             # A member that is frozen or unreachable must not use up the time.
-            self._ask(new, Connection(self._like_this(**{"dial-timeout": SHORT_WAIT})))
-            self._end = time.monotonic() + LONG_WAIT
+            self._query_endpoints(
+                new, Connection(self._derive_invocation(**{"dial-timeout": SHORT_WAIT_SECONDS}))
+            )
+            self._deadline = time.monotonic() + LONG_WAIT_SECONDS
 
-    def _like_this(self, **flags: object) -> Invocation:
+    def _derive_invocation(self, **flags: object) -> Invocation:
         """Return the command line with other flags. It includes a password that was typed in."""
         settings = self._connection.session.settings
         login = {"user": settings.user, "password": settings.password, "discovery-srv": ""}
-        return with_flags(self._call, **{"endpoints": self.known, **login, **flags})
+        return override_flags(self._invocation, **{"endpoints": self.endpoints, **login, **flags})
 
 
-def _is_late(error: Error) -> bool:
+def _is_sidecar_timeout(error: Error) -> bool:
     """Whether a member's server has accepted the request, but its sidecar has not responded. The
     server may be working normally."""
     if error.message.startswith("cannot connect"):
@@ -203,70 +246,89 @@ def _is_late(error: Error) -> bool:
     return error.code == "DEADLINE_EXCEEDED" or error.message.startswith("kvorum: ")
 
 
-def may_follow(url: str, first: str) -> bool:
-    """Whether to ask a URL that the member at the URL ``first`` has named.
+def is_safe_to_query(url: str, source_url: str) -> bool:
+    """Whether to ask a URL that the member at the URL ``source_url`` has named.
 
     If the user connects over TLS, the password is never sent without it. Members that advertise
     localhost, which is the default, cannot be reached at that address from other machines.
     """
     local = ("localhost", "127.", "[::1]", "0.0.0.0", "[::]")
-    there, here = (one.rpartition("://")[2].startswith(local) for one in (url, first))
-    scheme = "https" if first.startswith(("https", "unixs")) else "http"
-    return url.startswith(scheme) and (here or not there)
+    is_url_local, is_source_local = (
+        address.rpartition("://")[2].startswith(local) for address in (url, source_url)
+    )
+    scheme = "https" if source_url.startswith(("https", "unixs")) else "http"
+    return url.startswith(scheme) and (is_source_local or not is_url_local)
 
 
-def diagnosis(call: Invocation) -> pb.DiagnoseResponse:
+def collect_diagnosis(invocation: Invocation) -> pb.DiagnoseResponse:
     """Return the diagnosis of the cluster that the flags specify."""
-    consultation = Consultation(call)
-    consultation.hold()
-    errors = consultation.errors
+    collector = DiagnosisCollector(invocation)
+    collector.collect()
+    errors = collector.errors
     has_etcd = any(error.code == UNKNOWN_METHOD for error in errors.values())
-    if consultation.opinions:
-        found = combined(_of_one_cluster(consultation.opinions, consultation.known), os.environ)
-        if not has_etcd and all(one.endpoint == _OUTSIDE for one in consultation.opinions):
-            found.findings.append(_INCOMPLETE)
-        return found
+    if collector.diagnoses:
+        response = merge_diagnoses(
+            _drop_other_clusters(collector.diagnoses, collector.endpoints), os.environ
+        )
+        if not has_etcd and all(
+            diagnosis.endpoint == _EXTERNAL_VIEW for diagnosis in collector.diagnoses
+        ):
+            response.findings.append(_INCOMPLETE_FINDING)
+        return response
     for name, error in errors.items():
-        if isinstance(error, Denied) or (name == _OUTSIDE and has_etcd):
-            raise failure(error, call, code=UNKNOWN)
-    scene = nobody({name: errors[name] for name in consultation.known})
-    recognize(scene.members, os.environ)
-    return diagnose(scene)
+        if isinstance(error, AccessDenied) or (name == _EXTERNAL_VIEW and has_etcd):
+            raise to_command_error(error, invocation, code=EXIT_UNKNOWN)
+    state = build_state_from_errors({name: errors[name] for name in collector.endpoints})
+    identify_members_from_files(state.members, os.environ)
+    return diagnose_cluster(state)
 
 
-def _of_one_cluster(opinions: list[Opinion], known: list[str]) -> list[Opinion]:
+def _drop_other_clusters(
+    diagnoses: list[MemberDiagnosis], endpoints: list[str]
+) -> list[MemberDiagnosis]:
     """Drop the opinions of other clusters, to which an old address may belong by now."""
-    order = [*known, *(one.endpoint for one in opinions)]
-    first = min(opinions, key=lambda one: order.index(one.endpoint))
-    ids = {member.id for member in first.found.members}
-    return [one for one in opinions if any(member.id in ids for member in one.found.members)]
+    order = [*endpoints, *(diagnosis.endpoint for diagnosis in diagnoses)]
+    first = min(diagnoses, key=lambda diagnosis: order.index(diagnosis.endpoint))
+    ids = {member.id for member in first.response.members}
+    return [
+        diagnosis
+        for diagnosis in diagnoses
+        if any(member.id in ids for member in diagnosis.response.members)
+    ]
 
 
-def combined(opinions: list[Opinion], environ: Mapping[str, str]) -> pb.DiagnoseResponse:
+def merge_diagnoses(
+    diagnoses: list[MemberDiagnosis], environ: Mapping[str, str]
+) -> pb.DiagnoseResponse:
     """Return the best diagnosis, revised with the reports that only other diagnoses contain, and
     with the files on this machine."""
-    best = max(opinions, key=lambda opinion: opinion.rank)
-    reports = {member.id: member for member in best.found.members}
-    missing = {member.id for member in best.unheard}
-    for other in opinions:
-        ahead = (other.scene.now - best.scene.now) / 1000 - (other.arrived - best.arrived)
-        for report in other.scene.witnesses:
+    best = max(diagnoses, key=lambda diagnosis: diagnosis.rank)
+    reports = {member.id: member for member in best.response.members}
+    missing = {member.id for member in best.unreached_members}
+    for other in diagnoses:
+        ahead = (other.cluster_state.now - best.cluster_state.now) / 1000 - (
+            other.received_at - best.received_at
+        )
+        for report in other.cluster_state.reporting_members:
             if report.id in missing:
                 missing.remove(report.id)
                 # Both values were relative to the other diagnosis.
                 report.ClearField("behind")
                 report.clock_offset += ahead
-                if abs(report.clock_offset) < WRONG_CLOCK or other.endpoint == _OUTSIDE:
+                if (
+                    abs(report.clock_offset) < MIN_CLOCK_SKEW_SECONDS
+                    or other.endpoint == _EXTERNAL_VIEW
+                ):
                     report.ClearField("clock_offset")
                 reports[report.id] = report
     members = list(reports.values())
-    if len(missing) < len(best.unheard):
-        settled(members)
-    add_launches(members, environ)
-    return revised(best.found, best.scene._replace(members=members))
+    if len(missing) < len(best.unreached_members):
+        reconcile_member_reports(members)
+    add_local_launch_info(members, environ)
+    return rerun_diagnosis(best.response, best.cluster_state._replace(members=members))
 
 
-def nobody(errors: dict[str, Error]) -> Scene:
+def build_state_from_errors(errors: dict[str, Error]) -> ClusterState:
     """Return the scene of a cluster in which no member gives a diagnosis, with addresses as
     names."""
     members = []
@@ -277,6 +339,6 @@ def nobody(errors: dict[str, Error]) -> Scene:
             report.state = pb.MemberReport.CANDIDATE
             report.secondhand = len(errors) == 1 or "no leader" not in error.message
         else:
-            report.silence = silence_of(error)
+            report.silence = describe_unreachable(error)
         members.append(report)
-    return Scene(members, round(time.time() * 1000))
+    return ClusterState(members, round(time.time() * 1000))

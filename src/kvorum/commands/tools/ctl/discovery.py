@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 
-from kvorum.commands.tools.errors import Failure
+from kvorum.commands.tools.errors import CommandError
 from kvorum.commands.tools.options import Invocation
-from kvorum.member.bootstrap.names import Names, client_services
+from kvorum.member.bootstrap.names import DnsResolver, discover_client_urls
 
 
-def discover(call: Invocation) -> list[str]:
+def discover_srv_endpoints(invocation: Invocation) -> list[str]:
     """Return the addresses in the SRV records of a domain. With --insecure-discovery=false, omit
     servers without TLS."""
-    domain, suffix = call["discovery-srv"], call["discovery-srv-name"]
+    domain, suffix = invocation["discovery-srv"], invocation["discovery-srv-name"]
     try:
-        found = client_services(Names(), domain, suffix, plain=call["insecure-discovery"])
-        return [str(url) for url in asyncio.run(found)]
+        lookup = discover_client_urls(
+            DnsResolver(), domain, suffix, allow_insecure=invocation["insecure-discovery"]
+        )
+        return [str(url) for url in asyncio.run(lookup)]
     except OSError as error:
-        raise Failure(str(error)) from None
+        raise CommandError(str(error)) from None

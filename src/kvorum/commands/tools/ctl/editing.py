@@ -1,4 +1,4 @@
-"""``edit``, which opens a value in an editor, and writes it back unless another client has changed
+"""``run_edit``, which opens a value in an editor, and writes it back unless another client has changed
 it in the meantime."""
 
 from __future__ import annotations
@@ -11,41 +11,41 @@ import tempfile
 
 from kvorum.client.errors import Error
 from kvorum.client.methods import RANGE, TXN
-from kvorum.commands.tools.ctl.connection import Connection, check_words, raw
-from kvorum.commands.tools.ctl.failures import failure
-from kvorum.commands.tools.errors import Failure
+from kvorum.commands.tools.ctl.connection import Connection, encode_arg, require_args
+from kvorum.commands.tools.ctl.failures import to_command_error
+from kvorum.commands.tools.errors import CommandError
 from kvorum.commands.tools.options import Invocation
 from kvorum.common.pb import etcdserverpb as pb
 
 
-def edit(call: Invocation) -> int:
-    [name] = check_words(call, 1, 1, "edit requires exactly one key")
-    connection = Connection(call)
-    key = raw(name)
-    found = connection.ask(RANGE, pb.RangeRequest(key=key)).kvs
-    before = found[0].value if found else b""
+def run_edit(invocation: Invocation) -> int:
+    [name] = require_args(invocation, 1, 1, "edit requires exactly one key")
+    connection = Connection(invocation)
+    key = encode_arg(name)
+    kvs = connection.request(RANGE, pb.RangeRequest(key=key)).kvs
+    before = kvs[0].value if kvs else b""
     # An extension like ``.yaml`` enables the editor's syntax highlighting.
-    handle, path = tempfile.mkstemp(prefix="kvorumctl-", suffix=os.path.splitext(name)[1][:9])
-    with open(handle, "wb") as file:
+    fd, path = tempfile.mkstemp(prefix="kvorumctl-", suffix=os.path.splitext(name)[1][:9])
+    with open(fd, "wb") as file:
         file.write(before)
-    after = _edited(path, before)
+    after = _run_editor(path, before)
     if after == before:
         os.unlink(path)
         sys.stdout.write("Nothing was changed\n")
         return 0
-    kept = f". Your text is saved in {path}"
+    saved_hint = f". Your text is saved in {path}"
     try:
-        is_written = _write(connection, key, after, found[0].mod_revision if found else 0)
+        is_written = _put_if_unchanged(connection, key, after, kvs[0].mod_revision if kvs else 0)
     except Error as error:
-        raise failure(error, call, "{}" + kept) from None
+        raise to_command_error(error, invocation, "{}" + saved_hint) from None
     if not is_written:
-        raise Failure(f"another client has changed {name} in the meantime{kept}")
+        raise CommandError(f"another client has changed {name} in the meantime{saved_hint}")
     os.unlink(path)
     sys.stdout.write("OK\n")
     return 0
 
 
-def _edited(path: str, before: bytes) -> bytes:
+def _run_editor(path: str, before: bytes) -> bytes:
     """Run the editor, and return the edited value. Editors add a line break at the end, which is
     removed unless the value had one."""
     editor = os.environ.get("VISUAL") or os.environ.get("EDITOR") or "vi"
@@ -54,22 +54,22 @@ def _edited(path: str, before: bytes) -> bytes:
         code = subprocess.run([*shlex.split(editor), path], check=False).returncode
     except OSError as error:
         os.unlink(path)
-        raise Failure(
+        raise CommandError(
             f"cannot run the editor {editor}: {error.strerror}. To use another one, set EDITOR"
         ) from None
     if code:
         os.unlink(path)
-        raise Failure(f"the editor {editor} exited with code {code}. Nothing was changed")
+        raise CommandError(f"the editor {editor} exited with code {code}. Nothing was changed")
     with open(path, "rb") as file:
         after = file.read()
     return after if before.endswith(b"\n") else after.removesuffix(b"\n")
 
 
-def _write(connection: Connection, key: bytes, value: bytes, revision: int) -> bool:
+def _put_if_unchanged(connection: Connection, key: bytes, value: bytes, revision: int) -> bool:
     """Write a key if it still has this revision (0 if it does not exist). The key keeps its lease.
     Return whether it was written."""
     unchanged = pb.Compare(key=key, target=pb.Compare.MOD, mod_revision=revision)
     # Servers refuse ``ignore_lease`` for a key that does not exist.
     put = pb.PutRequest(key=key, value=value, ignore_lease=revision > 0)
     request = pb.TxnRequest(compare=[unchanged], success=[pb.RequestOp(request_put=put)])
-    return connection.ask(TXN, request).succeeded
+    return connection.request(TXN, request).succeeded

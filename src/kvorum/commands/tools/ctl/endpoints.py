@@ -1,4 +1,4 @@
-"""Commands that contact each member separately: ``endpoint`` and ``defrag``."""
+"""Commands that contact each member separately: ``endpoint`` and ``run_defrag``."""
 
 from __future__ import annotations
 
@@ -7,30 +7,30 @@ from collections.abc import Callable, Iterable, Sequence
 from time import monotonic, monotonic_ns, sleep
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
-from kvorum.client.errors import Denied, Error
+from kvorum.client.errors import AccessDenied, Error
 from kvorum.client.methods import ALARM, DEFRAGMENT, HASH_KV, MEMBER_LIST, RANGE, STATUS
 from kvorum.client.session import Endpoint
 from kvorum.commands.tools.ctl.connection import Connection
-from kvorum.commands.tools.ctl.failures import advice, failure, text_of
+from kvorum.commands.tools.ctl.failures import format_error, get_error_hint, to_command_error
 from kvorum.commands.tools.ctl.show import (
-    LISTED,
-    check_format,
-    plain,
-    show_rows,
-    warn,
-    write,
-    write_json,
+    TEXT_FORMATS,
+    check_output_format,
+    print_json,
+    print_rows,
+    print_stderr,
+    to_go_json_dict,
+    write_stdout,
 )
-from kvorum.commands.tools.errors import FAILED, Failure
+from kvorum.commands.tools.errors import EXIT_ERROR, CommandError
 from kvorum.commands.tools.options import Invocation
 from kvorum.common import durations
-from kvorum.common.gotext import quote, size_text
+from kvorum.common.gotext import format_byte_size, quote
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.alarm import alarm_name
+from kvorum.member.alarm import get_alarm_name
 
 T = TypeVar("T")
 
-_PAUSE: Final = 0.2
+_HEALTH_POLL_SECONDS: Final = 0.2
 """The interval between health checks while waiting for members, in seconds."""
 
 
@@ -38,85 +38,96 @@ class EndpointReply(NamedTuple, Generic[T]):
     """The response of an endpoint, or the error if there is none."""
 
     endpoint: str
-    answer: T | None
+    response: T | None
     error: Error | None
-    nanoseconds: int
+    duration_ns: int
 
     @property
-    def took(self) -> str:
-        return durations.render(self.nanoseconds)
+    def duration_text(self) -> str:
+        return durations.format_duration(self.duration_ns)
 
 
-def ask_each(call: Invocation, ask: Callable[[Connection, Endpoint], T]) -> list[EndpointReply[T]]:
+def query_selected_endpoints(
+    invocation: Invocation, query: Callable[[Connection, Endpoint], T]
+) -> list[EndpointReply[T]]:
     """Send a request to all endpoints concurrently, so that a slow one does not delay the others.
     With --cluster, use the endpoints of all members."""
-    connection = Connection(call)
-    names = _members(call, connection) if call["cluster"] else connection.endpoints
-    return ask_all(connection, names, ask)
+    connection = Connection(invocation)
+    names = (
+        _fetch_cluster_endpoints(invocation, connection)
+        if invocation["cluster"]
+        else connection.endpoints
+    )
+    return query_endpoints(connection, names, query)
 
 
-def ask_all(
-    connection: Connection, names: Sequence[str], ask: Callable[[Connection, Endpoint], T]
+def query_endpoints(
+    connection: Connection, names: Sequence[str], query: Callable[[Connection, Endpoint], T]
 ) -> list[EndpointReply[T]]:
     """Send a request to all of these servers concurrently."""
     # Most calls have only one endpoint, and do not have to wait for the import of threads.
     if len(names) == 1:
-        return [_ask_one(connection, names[0], ask)]
+        return [_query_endpoint(connection, names[0], query)]
     from concurrent.futures import ThreadPoolExecutor
 
     with ThreadPoolExecutor(len(names)) as pool:
-        return list(pool.map(lambda name: _ask_one(connection, name, ask), names))
+        return list(pool.map(lambda name: _query_endpoint(connection, name, query), names))
 
 
-def _ask_one(
-    connection: Connection, name: str, ask: Callable[[Connection, Endpoint], T]
+def _query_endpoint(
+    connection: Connection, name: str, query: Callable[[Connection, Endpoint], T]
 ) -> EndpointReply[T]:
-    endpoint = connection.at(name)
-    begun = monotonic_ns()
-    answer = error = None
+    endpoint = connection.make_endpoint(name)
+    started_ns = monotonic_ns()
+    response = error = None
     try:
-        answer = ask(connection, endpoint)
-    except Error as found:
-        error = found
-    return EndpointReply(name, answer, error, monotonic_ns() - begun)
+        response = query(connection, endpoint)
+    except Error as caught:
+        error = caught
+    return EndpointReply(name, response, error, monotonic_ns() - started_ns)
 
 
-def _members(call: Invocation, connection: Connection) -> list[str]:
-    urls = [url for member in _listed(call, connection) for url in member.clientURLs]
+def _fetch_cluster_endpoints(invocation: Invocation, connection: Connection) -> list[str]:
+    urls = [url for member in _fetch_members(invocation, connection) for url in member.clientURLs]
     return list(dict.fromkeys(urls)) or connection.endpoints
 
 
-def _listed(call: Invocation, connection: Connection) -> Sequence[pb.Member]:
+def _fetch_members(invocation: Invocation, connection: Connection) -> Sequence[pb.Member]:
     try:
-        return connection.ask(MEMBER_LIST, pb.MemberListRequest(linearizable=True)).members
+        return connection.request(MEMBER_LIST, pb.MemberListRequest(linearizable=True)).members
     except Error as error:
-        raise failure(
-            error, call, "failed to fetch endpoints from etcd cluster member list: {}"
+        raise to_command_error(
+            error, invocation, "failed to fetch endpoints from etcd cluster member list: {}"
         ) from None
 
 
 # --- status -------------------------------------------------------------------------------------
 
 
-def status(call: Invocation) -> int:
-    check_format(call, LISTED)
-    told = ask_each(call, lambda connection, at: connection.ask(STATUS, pb.StatusRequest(), at=at))
-    _complain(call, told, "get the status of endpoint {}")
-    found = [(one.endpoint, one.answer) for one in told if one.answer]
-    _show_list(
-        call,
-        [{"Endpoint": name, "Status": plain(answer)} for name, answer in found],
-        [_status_fields(name, answer, call["hex"]) for name, answer in found],
-        (
-            # The headings are required even if no member has responded.
-            list(_status_row("", pb.StatusResponse())),
-            [list(_status_row(name, answer).values()) for name, answer in found],
+def run_endpoint_status(invocation: Invocation) -> int:
+    check_output_format(invocation, TEXT_FORMATS)
+    replies = query_selected_endpoints(
+        invocation,
+        lambda connection, endpoint: connection.request(
+            STATUS, pb.StatusRequest(), endpoint=endpoint
         ),
     )
-    return FAILED if any(one.error for one in told) else 0
+    _print_endpoint_errors(invocation, replies, "get the status of endpoint {}")
+    responses = [(reply.endpoint, reply.response) for reply in replies if reply.response]
+    _print_endpoint_results(
+        invocation,
+        [{"Endpoint": name, "Status": to_go_json_dict(response)} for name, response in responses],
+        [_format_status_fields(name, response, invocation["hex"]) for name, response in responses],
+        (
+            # The headings are required even if no member has responded.
+            list(_make_status_row("", pb.StatusResponse())),
+            [list(_make_status_row(name, response).values()) for name, response in responses],
+        ),
+    )
+    return EXIT_ERROR if any(reply.error for reply in replies) else 0
 
 
-def _status_row(name: str, status: pb.StatusResponse) -> dict[str, str]:
+def _make_status_row(name: str, status: pb.StatusResponse) -> dict[str, str]:
     """Return the cells of a row by their headings."""
     size, used = status.dbSize, status.dbSizeInUse
     info = status.downgradeInfo
@@ -125,10 +136,10 @@ def _status_row(name: str, status: pb.StatusResponse) -> dict[str, str]:
         "ID": f"{status.header.member_id:x}",
         "Version": status.version,
         "Storage version": status.storageVersion,
-        "DB size": size_text(size),
-        "In use": size_text(used),
+        "DB size": format_byte_size(size),
+        "In use": format_byte_size(used),
         "Percentage not in use": f"{-(-100 * (size - used) // size) if size else 0}%",
-        "Quota": size_text(status.dbSizeQuota),
+        "Quota": format_byte_size(status.dbSizeQuota),
         "Is leader": str(status.leader == status.header.member_id).lower(),
         "Is learner": str(status.isLearner).lower(),
         "Raft term": str(status.raftTerm),
@@ -140,12 +151,12 @@ def _status_row(name: str, status: pb.StatusResponse) -> dict[str, str]:
     }
 
 
-def _status_fields(name: str, status: pb.StatusResponse, is_hex: bool) -> str:
-    from kvorum.commands.tools.ctl.fields import header, lines
+def _format_status_fields(name: str, status: pb.StatusResponse, is_hex: bool) -> str:
+    from kvorum.commands.tools.ctl.fields import format_field_lines, get_header_fields
 
-    return lines(
+    return format_field_lines(
         [
-            *header(status.header, is_hex),
+            *get_header_fields(status.header, is_hex),
             ("Version", quote(status.version)),
             ("StorageVersion", quote(status.storageVersion)),
             ("DBSize", status.dbSize),
@@ -167,154 +178,184 @@ def _status_fields(name: str, status: pb.StatusResponse, is_hex: bool) -> str:
 # --- health -------------------------------------------------------------------------------------
 
 
-def health(call: Invocation) -> int:
-    name = check_format(call, LISTED)
-    told = _wait_for_all(call) if call["wait"] else ask_each(call, _look)
+def run_endpoint_health(invocation: Invocation) -> int:
+    output_format = check_output_format(invocation, TEXT_FORMATS)
+    replies = (
+        _wait_until_all_healthy(invocation)
+        if invocation["wait"]
+        else query_selected_endpoints(invocation, _probe_health)
+    )
     results = [
-        (one.endpoint, not (one.error or one.answer), one.took, _problem(one)) for one in told
+        (
+            reply.endpoint,
+            not (reply.error or reply.response),
+            reply.duration_text,
+            _describe_health_problem(reply),
+        )
+        for reply in replies
     ]
-    if name == "simple":
+    if output_format == "simple":
         for endpoint, healthy, took, problem in results:
             if healthy:
-                write(f"{endpoint} is healthy: successfully committed proposal: took = {took}\n")
+                write_stdout(
+                    f"{endpoint} is healthy: successfully committed proposal: took = {took}\n"
+                )
             else:
-                what = "failed to commit proposal: "
-                warn(f"{endpoint} is unhealthy: {what}{problem}")
+                prefix = "failed to commit proposal: "
+                print_stderr(f"{endpoint} is unhealthy: {prefix}{problem}")
     else:
-        _show_list(call, *_health_forms(results))
+        _print_endpoint_results(invocation, *_format_health_results(results))
     if all(healthy for _, healthy, _, _ in results):
         return 0
-    hints = [advice(one.error, call) for one in told if one.error]
-    raise Failure(f"unhealthy cluster{hints[0] if hints else ''}")
+    hints = [get_error_hint(reply.error, invocation) for reply in replies if reply.error]
+    raise CommandError(f"unhealthy cluster{hints[0] if hints else ''}")
 
 
-def _wait_for_all(call: Invocation) -> list[EndpointReply[str]]:
+def _wait_until_all_healthy(invocation: Invocation) -> list[EndpointReply[str]]:
     """Repeat the check until all members are healthy, or the time of --wait is over."""
-    end = monotonic() + call["wait"]
+    deadline = monotonic() + invocation["wait"]
     while True:
-        is_last = monotonic() >= end
+        is_last = monotonic() >= deadline
         try:
-            if call["cluster"]:
-                _require_started(call)
-            told = ask_each(call, _look)
-        except Failure:  # with --cluster, a server must list the members
+            if invocation["cluster"]:
+                _require_members_started(invocation)
+            replies = query_selected_endpoints(invocation, _probe_health)
+        except CommandError:  # with --cluster, a server must list the members
             if is_last:
                 raise
         else:
-            if is_last or not any(one.error or one.answer for one in told):
-                return told
-        sleep(_PAUSE)
+            if is_last or not any(reply.error or reply.response for reply in replies):
+                return replies
+        sleep(_HEALTH_POLL_SECONDS)
 
 
-def _require_started(call: Invocation) -> None:
+def _require_members_started(invocation: Invocation) -> None:
     """Raise Failure if a member was added but has not started, because it has no address yet."""
-    for member in _listed(call, Connection(call)):
+    for member in _fetch_members(invocation, Connection(invocation)):
         if not member.clientURLs:
-            raise Failure(f"member {member.ID:x}, {member.peerURLs[0]}, has not started")
+            raise CommandError(f"member {member.ID:x}, {member.peerURLs[0]}, has not started")
 
 
-def _look(connection: Connection, at: Endpoint) -> str:
+def _probe_health(connection: Connection, endpoint: Endpoint) -> str:
     """Read a key, which requires a majority. Return the active alarms as text; empty if there are
     none."""
     try:
-        connection.ask(RANGE, pb.RangeRequest(key=b"health"), at=at)
+        connection.request(RANGE, pb.RangeRequest(key=b"health"), endpoint=endpoint)
     # Without permission, the key is not returned, but the read has still gone through consensus.
-    except Denied as error:
+    except AccessDenied as error:
         if error.message != "etcdserver: permission denied":
             raise
     # As in etcdctl, members are unhealthy if the cluster has an alarm, because it may refuse
     # writes.
-    alarms = connection.ask(ALARM, pb.AlarmRequest(action=pb.AlarmRequest.GET), at=at).alarms
+    alarms = connection.request(
+        ALARM, pb.AlarmRequest(action=pb.AlarmRequest.GET), endpoint=endpoint
+    ).alarms
     if not alarms:
         return ""
-    return "Active Alarm(s): " + ", ".join(alarm_name(alarm.alarm) for alarm in alarms)
+    return "Active Alarm(s): " + ", ".join(get_alarm_name(alarm.alarm) for alarm in alarms)
 
 
-def _problem(told: EndpointReply[str]) -> str:
-    return text_of(told.error) if told.error else told.answer or ""
+def _describe_health_problem(reply: EndpointReply[str]) -> str:
+    return format_error(reply.error) if reply.error else reply.response or ""
 
 
-def _health_forms(results: list[tuple[str, bool, str, str]]) -> Any:
-    listed, blocks, rows = [], [], []
+def _format_health_results(results: list[tuple[str, bool, str, str]]) -> Any:
+    json_items, blocks, rows = [], [], []
     for endpoint, healthy, took, problem in results:
-        known = {"endpoint": endpoint, "health": healthy, "took": took}
-        listed.append({**known, "error": problem} if problem else known)
+        item = {"endpoint": endpoint, "health": healthy, "took": took}
+        json_items.append({**item, "error": problem} if problem else item)
         blocks.append(
             f'"Endpoint" : {quote(endpoint)}\n"Health" : {str(healthy).lower()}\n'
             f'"Took" : {took}\n"Error" : {problem}\n'
         )
         rows.append([endpoint, str(healthy).lower(), took, problem])
-    return listed, blocks, (["Endpoint", "Health", "Took", "Error"], rows)
+    return json_items, blocks, (["Endpoint", "Health", "Took", "Error"], rows)
 
 
 # --- hashkv, defrag -----------------------------------------------------------------------------
 
 
-def hashkv(call: Invocation) -> int:
-    check_format(call, LISTED)
-    request = pb.HashKVRequest(revision=call["rev"])
-    told = ask_each(call, lambda connection, at: connection.ask(HASH_KV, request, at=at))
-    _complain(call, told, "get the hash of endpoint {}")
-    found = [(one.endpoint, one.answer) for one in told if one.answer]
-    rows = [[name, str(answer.hash), str(answer.hash_revision)] for name, answer in found]
-    _show_list(
-        call,
-        [{"Endpoint": name, "HashKV": plain(answer)} for name, answer in found],
-        [_hash_fields(name, answer, call["hex"]) for name, answer in found],
+def run_endpoint_hashkv(invocation: Invocation) -> int:
+    check_output_format(invocation, TEXT_FORMATS)
+    request = pb.HashKVRequest(revision=invocation["rev"])
+    replies = query_selected_endpoints(
+        invocation,
+        lambda connection, endpoint: connection.request(HASH_KV, request, endpoint=endpoint),
+    )
+    _print_endpoint_errors(invocation, replies, "get the hash of endpoint {}")
+    responses = [(reply.endpoint, reply.response) for reply in replies if reply.response]
+    rows = [[name, str(response.hash), str(response.hash_revision)] for name, response in responses]
+    _print_endpoint_results(
+        invocation,
+        [{"Endpoint": name, "HashKV": to_go_json_dict(response)} for name, response in responses],
+        [_format_hash_fields(name, response, invocation["hex"]) for name, response in responses],
         (["Endpoint", "Hash", "Hash revision"], rows),
     )
-    for one in told:
-        if one.error:
-            raise failure(one.error, call)
+    for reply in replies:
+        if reply.error:
+            raise to_command_error(reply.error, invocation)
     return 0
 
 
-def _hash_fields(name: str, answer: pb.HashKVResponse, is_hex: bool) -> str:
-    from kvorum.commands.tools.ctl.fields import header, lines
+def _format_hash_fields(name: str, response: pb.HashKVResponse, is_hex: bool) -> str:
+    from kvorum.commands.tools.ctl.fields import format_field_lines, get_header_fields
 
     rows = [
         ("Endpoint", quote(name)),
-        ("Hash", answer.hash),
-        ("HashRevision", answer.hash_revision),
+        ("Hash", response.hash),
+        ("HashRevision", response.hash_revision),
     ]
-    return lines([*header(answer.header, is_hex), *rows])
+    return format_field_lines([*get_header_fields(response.header, is_hex), *rows])
 
 
-def defrag(call: Invocation) -> int:
+def run_defrag(invocation: Invocation) -> int:
     """Defragment one member after the other, because etcd members cannot serve clients
     meanwhile."""
-    connection = Connection(call)
-    names = _members(call, connection) if call["cluster"] else connection.endpoints
-    failed = 0
+    connection = Connection(invocation)
+    names = (
+        _fetch_cluster_endpoints(invocation, connection)
+        if invocation["cluster"]
+        else connection.endpoints
+    )
+    exit_code = 0
     for name in names:
-        one = _ask_one(
-            connection, name, lambda link, at: link.ask(DEFRAGMENT, pb.DefragmentRequest(), at=at)
+        reply = _query_endpoint(
+            connection,
+            name,
+            lambda conn, endpoint: conn.request(
+                DEFRAGMENT, pb.DefragmentRequest(), endpoint=endpoint
+            ),
         )
-        member = f"etcd member[{name}]. took {one.took}"
-        if one.error:
-            failed = FAILED
-            warn(f"Failed to defragment {member}. ({text_of(one.error)})")
+        member = f"etcd member[{name}]. took {reply.duration_text}"
+        if reply.error:
+            exit_code = EXIT_ERROR
+            print_stderr(f"Failed to defragment {member}. ({format_error(reply.error)})")
         else:
-            write(f"Finished defragmenting {member}\n")
+            write_stdout(f"Finished defragmenting {member}\n")
             sys.stdout.flush()
-    return failed
+    return exit_code
 
 
-def _complain(call: Invocation, told: Iterable[EndpointReply[Any]], what: str) -> None:
-    for one in told:
-        if one.error:
-            warn(f"Failed to {what.format(one.endpoint)} ({text_of(one.error)})")
+def _print_endpoint_errors(
+    invocation: Invocation, replies: Iterable[EndpointReply[Any]], action: str
+) -> None:
+    for reply in replies:
+        if reply.error:
+            print_stderr(f"Failed to {action.format(reply.endpoint)} ({format_error(reply.error)})")
 
 
-def _show_list(
-    call: Invocation, listed: list[Any], blocks: list[str], rows: tuple[list[str], list[list[str]]]
+def _print_endpoint_results(
+    invocation: Invocation,
+    json_items: list[Any],
+    blocks: list[str],
+    rows: tuple[list[str], list[list[str]]],
 ) -> None:
     """Print the responses in one of these formats: JSON, blocks of fields, or rows."""
-    name = call["write-out"]
-    if name == "json":
+    output_format = invocation["write-out"]
+    if output_format == "json":
         # Go writes an empty list as null.
-        write_json(listed or None)
-    elif name == "fields":
-        write("".join(f"{block}\n" for block in blocks))
+        print_json(json_items or None)
+    elif output_format == "fields":
+        write_stdout("".join(f"{block}\n" for block in blocks))
     else:
-        show_rows(call, *rows)
+        print_rows(invocation, *rows)

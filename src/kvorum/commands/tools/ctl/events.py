@@ -1,4 +1,4 @@
-"""``events``: show what has changed in the cluster."""
+"""``run_events``: show what has changed in the cluster."""
 
 from __future__ import annotations
 
@@ -6,44 +6,59 @@ import time
 from typing import Final
 
 from kvorum.client.errors import Error
-from kvorum.commands.tools.ctl.connection import Connection, check_words
-from kvorum.commands.tools.ctl.insights import EVENTS, UNKNOWN_METHOD, ask_member, moment, named
-from kvorum.commands.tools.ctl.show import check_format, warn, write, write_json
-from kvorum.commands.tools.errors import Failure
+from kvorum.commands.tools.ctl.connection import Connection, require_args
+from kvorum.commands.tools.ctl.insights import (
+    EVENTS,
+    UNKNOWN_METHOD,
+    format_short_time,
+    message_to_dict,
+    query_member,
+)
+from kvorum.commands.tools.ctl.show import (
+    check_output_format,
+    print_json,
+    print_stderr,
+    write_stdout,
+)
+from kvorum.commands.tools.errors import CommandError
 from kvorum.commands.tools.options import Invocation
 from kvorum.common.pb import insightpb as pb
-from kvorum.common.stdio import shown
+from kvorum.common.stdio import escape_for_terminal
 
-FORMATS: Final = frozenset({"json", "simple"})
-_MARKS: Final = {pb.WARNING: "WARNING ", pb.FAILING: "FAILING "}
+OUTPUT_FORMATS: Final = frozenset({"json", "simple"})
+_SEVERITY_LABELS: Final = {pb.WARNING: "WARNING ", pb.FAILING: "FAILING "}
 
 
-def events(call: Invocation) -> int:
+def run_events(invocation: Invocation) -> int:
     """Print events, the newest last, so that they are next to the prompt."""
-    check_words(call, 0, 0, "events command accepts no arguments")
-    name = check_format(call, FORMATS)
-    since = round((time.time() - call["since"]) * 1000)
-    answer = _ask(call, pb.EventsRequest(since=since))
-    if name == "json":
-        write_json(named(answer))
+    require_args(invocation, 0, 0, "events command accepts no arguments")
+    output_format = check_output_format(invocation, OUTPUT_FORMATS)
+    since = round((time.time() - invocation["since"]) * 1000)
+    response = _fetch_events(invocation, pb.EventsRequest(since=since))
+    if output_format == "json":
+        print_json(message_to_dict(response))
         return 0
-    for event in reversed(answer.events):
-        write(f"{moment(event.time):>12}  {_MARKS.get(event.severity, '')}{shown(event.text)}\n")
-    for silent in answer.silent:
-        warn(f"no events from {silent.name}: {silent.reason}")
+    for event in reversed(response.events):
+        write_stdout(
+            f"{format_short_time(event.time):>12}  {_SEVERITY_LABELS.get(event.severity, '')}{escape_for_terminal(event.text)}\n"
+        )
+    for unreachable in response.silent:
+        print_stderr(f"no events from {unreachable.name}: {unreachable.reason}")
     return 0
 
 
-def _ask(call: Invocation, request: pb.EventsRequest) -> pb.EventsResponse:
+def _fetch_events(invocation: Invocation, request: pb.EventsRequest) -> pb.EventsResponse:
     """Return the response of the first member that responds."""
-    connection = Connection(call)
-    failure: Error | None = None
+    connection = Connection(invocation)
+    first_error: Error | None = None
     for name in connection.endpoints:
         try:
-            return ask_member(call, connection, EVENTS, request, at=connection.at(name))
+            return query_member(
+                invocation, connection, EVENTS, request, endpoint=connection.make_endpoint(name)
+            )
         except Error as error:
-            failure = failure or error
-    assert failure is not None, "there is always an endpoint"
-    if failure.code == UNKNOWN_METHOD:
-        raise Failure("etcd members do not record events: see their logs instead") from None
-    raise failure
+            first_error = first_error or error
+    assert first_error is not None, "there is always an endpoint"
+    if first_error.code == UNKNOWN_METHOD:
+        raise CommandError("etcd members do not record events: see their logs instead") from None
+    raise first_error

@@ -6,20 +6,20 @@ import sys
 from typing import Final
 
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
-from kvorum.commands.tools.errors import BAD_CONNECTION, FAILED, Failure
+from kvorum.commands.tools.errors import EXIT_BAD_CONNECTION, EXIT_ERROR, CommandError
 from kvorum.commands.tools.options import Invocation
 
-_WRONG_LOGIN: Final = "etcdserver: authentication failed, invalid user ID or password"
-_OWN: Final = ("etcdserver: ", "etcdserver/", "raft")
+_AUTH_FAILED_MESSAGE: Final = "etcdserver: authentication failed, invalid user ID or password"
+_SERVER_ERROR_PREFIXES: Final = ("etcdserver: ", "etcdserver/", "raft")
 """The prefixes of errors from etcd's servers. etcdctl prints these errors without a code."""
-_NO_TIME: Final = "context deadline exceeded"
+_DEADLINE_MESSAGE: Final = "context deadline exceeded"
 """The error of a server that has no leader for a write."""
 
-_ADVICE: Final = {
-    _NO_TIME: (
+_HINTS_BY_MESSAGE: Final = {
+    _DEADLINE_MESSAGE: (
         "There is no leader. To see which members are down, run `{tool} endpoint health --cluster`."
     ),
-    _WRONG_LOGIN: "Check --user and --password.",
+    _AUTH_FAILED_MESSAGE: "Check --user and --password.",
     "etcdserver: user name is empty": "This cluster requires authentication. Add --user NAME.",
     "etcdserver: permission denied": (
         "To see the permissions of this user, run `{tool} user get NAME --detail` as root."
@@ -58,11 +58,11 @@ _ADVICE: Final = {
 """What to do about an error, by its message."""
 
 
-def text_of(error: Error) -> str:
+def format_error(error: Error) -> str:
     """Return the message that etcdctl prints for an error. If the client's own message contains
     more details, they follow in parentheses."""
     message = error.message
-    if message.startswith(_OWN) or message == _NO_TIME:
+    if message.startswith(_SERVER_ERROR_PREFIXES) or message == _DEADLINE_MESSAGE:
         return message
     if isinstance(error, Unavailable | OutcomeUnknown):
         # etcdctl retries until the timeout, and then only reports that.
@@ -71,27 +71,33 @@ def text_of(error: Error) -> str:
     return f"rpc error: code = {name} desc = {message}"
 
 
-def failure(error: Error, call: Invocation, text: str = "", code: int = 0) -> Failure:
-    """Convert a client's error to the error with which the program exits. ``text`` can contain
+def to_command_error(
+    error: Error, invocation: Invocation, template: str = "", code: int = 0
+) -> CommandError:
+    """Convert a client's error to the error with which the program exits. ``template`` can contain
     ``{}`` as a placeholder for the client's error."""
-    said = text_of(error)
-    if text:
-        said = text.format(said)
-    return Failure(
-        said + advice(error, call),
-        code or (BAD_CONNECTION if error.message == _WRONG_LOGIN else FAILED),
+    message = format_error(error)
+    if template:
+        message = template.format(message)
+    return CommandError(
+        message + get_error_hint(error, invocation),
+        code or (EXIT_BAD_CONNECTION if error.message == _AUTH_FAILED_MESSAGE else EXIT_ERROR),
     )
 
 
-def advice(error: Error, call: Invocation) -> str:
+def get_error_hint(error: Error, invocation: Invocation) -> str:
     """Return a line of advice if standard error is a terminal; otherwise, an empty string."""
     if not sys.stderr.isatty():
         return ""
-    found = _ADVICE.get(error.message, "")
-    if not found and isinstance(error, Unavailable) and not error.message.startswith(_OWN):
-        names = ", ".join(call["endpoints"])
-        found = (
+    hint = _HINTS_BY_MESSAGE.get(error.message, "")
+    if (
+        not hint
+        and isinstance(error, Unavailable)
+        and not error.message.startswith(_SERVER_ERROR_PREFIXES)
+    ):
+        names = ", ".join(invocation["endpoints"])
+        hint = (
             f"No server is responding at {names}. Check that it is running, or pass the addresses"
             " of other servers with --endpoints."
         )
-    return f"\n{found.format(tool=call.path[0].name)}" if found else ""
+    return f"\n{hint.format(tool=invocation.path[0].name)}" if hint else ""

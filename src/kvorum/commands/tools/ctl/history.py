@@ -1,4 +1,4 @@
-"""``history`` and ``undo``: show who changed keys, and return keys to an earlier state."""
+"""``run_history`` and ``run_undo``: show who changed keys, and return keys to an earlier state."""
 
 from __future__ import annotations
 
@@ -11,34 +11,34 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from kvorum.client.aio.changes import Changes
-from kvorum.client.errors import Compacted, Refused
+from kvorum.client.aio.changes import WatchStream
+from kvorum.client.errors import Compacted, InvalidRequest
 from kvorum.client.methods import RANGE, TXN
-from kvorum.client.plans.keys import TOO_MANY
-from kvorum.commands.tools.ctl.connection import Connection, check_words, raw
+from kvorum.client.plans.keys import TOO_MANY_OPS_MESSAGE
+from kvorum.commands.tools.ctl.connection import Connection, encode_arg, require_args
 from kvorum.commands.tools.ctl.insights import UNKNOWN_METHOD, WRITERS
-from kvorum.commands.tools.ctl.pages import read_pages
-from kvorum.commands.tools.ctl.show import write
-from kvorum.commands.tools.ctl.streams import ClusterConnections, run
-from kvorum.commands.tools.errors import BAD_ARGUMENTS, FAILED, INTERRUPTED, Failure
+from kvorum.commands.tools.ctl.pages import iter_range_pages
+from kvorum.commands.tools.ctl.show import write_stdout
+from kvorum.commands.tools.ctl.streams import ClusterConnections, run_with_connections
+from kvorum.commands.tools.errors import EXIT_BAD_ARGS, EXIT_ERROR, EXIT_INTERRUPTED, CommandError
 from kvorum.commands.tools.options import Invocation
-from kvorum.common.keyranges import end_of
+from kvorum.common.keyranges import get_prefix_range_end
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import insightpb, mvccpb
-from kvorum.common.stdio import shown
+from kvorum.common.stdio import escape_for_terminal
 
-SHOWN_KEYS: Final = 3
+MAX_KEYS_PER_LINE: Final = 3
 """Maximum number of keys that a line of history names."""
-OLDER: Final = 10_000
+FALLBACK_REVISION_COUNT: Final = 10_000
 """Number of revisions to show if it is unknown when they were written."""
-SHOWN: Final = 40
+MAX_PREVIEW_CHANGES: Final = 40
 """Maximum number of changes to list before asking for confirmation."""
-_SHORT: Final = 40
+_MAX_VALUE_CHARS: Final = 40
 """Maximum number of characters to show of a value."""
-_ASKED: Final = 1000
+_MAX_REVISIONS_PER_QUERY: Final = 1000
 """Maximum number of revisions in one query for their writers."""
-_STEPS: Final = 128
-_BYTES: Final = 1 << 20
+_MAX_TXN_OPS: Final = 128
+_MAX_TXN_BYTES: Final = 1 << 20
 """Maximum number of operations and bytes in a transaction, by etcd's default limits."""
 
 
@@ -53,294 +53,322 @@ class KeyEvent(NamedTuple):
 # --- times ----------------------------------------------------------------------------------------
 
 
-def revision_at(connection: Connection, moment: float) -> int | None:
+def fetch_revision_at_time(connection: Connection, timestamp: float) -> int | None:
     """Return the newest revision at a time, or None if no member knows it."""
     try:
-        request = insightpb.WritersRequest(at=round(moment * 1000))
-        answer = connection.ask(WRITERS, request)
-    except Refused as error:
+        request = insightpb.WritersRequest(at=round(timestamp * 1000))
+        response = connection.request(WRITERS, request)
+    except InvalidRequest as error:
         if error.code != UNKNOWN_METHOD:
             raise
-        raise Failure(
+        raise CommandError(
             "etcd members do not record when keys were written: specify a revision, not a time"
         ) from None
-    return answer.at if answer.HasField("at") else None
+    return response.at if response.HasField("at") else None
 
 
-def _clock(moment: float) -> str:
-    return f"{datetime.fromtimestamp(moment, UTC):%Y-%m-%d %H:%M:%S}"
+def _format_utc(timestamp: float) -> str:
+    return f"{datetime.fromtimestamp(timestamp, UTC):%Y-%m-%d %H:%M:%S}"
 
 
 # --- history --------------------------------------------------------------------------------------
 
 
-def history(call: Invocation) -> int:
+def run_history(invocation: Invocation) -> int:
     """Show who wrote and deleted keys, with the newest changes last."""
-    words = check_words(call, 0, 1, "history accepts at most one prefix")
-    prefix = raw(words[0]) if words else b""
-    connection = Connection(call)
+    args = require_args(invocation, 0, 1, "history accepts at most one prefix")
+    prefix = encode_arg(args[0]) if args else b""
+    connection = Connection(invocation)
     # Every response has the newest revision. The response to this request is short.
     request = pb.RangeRequest(key=prefix or b"\0", count_only=True)
-    newest = connection.ask(RANGE, request).header.revision
-    after: int = call["after"] or _begin(connection, call["since"], newest)
+    newest = connection.request(RANGE, request).header.revision
+    after: int = invocation["after"] or _find_start_revision(
+        connection, invocation["since"], newest
+    )
     try:
-        events = run(call, lambda link: _events(link, prefix, after, newest))
+        events = run_with_connections(
+            invocation, lambda connections: _fetch_key_events(connections, prefix, after, newest)
+        )
     except Compacted as error:
         # Show the rest of the history.
-        left = error.revision
-        sys.stderr.write(f"History before revision {left} has been compacted\n")
-        events = run(call, lambda link: _events(link, prefix, left, newest))
-    for line in lines(events, _writers(connection, events)):
-        write(f"{line}\n")
+        compacted = error.revision
+        sys.stderr.write(f"History before revision {compacted} has been compacted\n")
+        events = run_with_connections(
+            invocation,
+            lambda connections: _fetch_key_events(connections, prefix, compacted, newest),
+        )
+    for line in format_history(events, _fetch_revision_authors(connection, events)):
+        write_stdout(f"{line}\n")
     return 0
 
 
-def _begin(connection: Connection, seconds: float, newest: int) -> int:
+def _find_start_revision(connection: Connection, seconds: float, newest: int) -> int:
     """Return the newest revision at the given number of seconds ago."""
-    found = revision_at(connection, time.time() - seconds)
-    if found is None:
+    revision = fetch_revision_at_time(connection, time.time() - seconds)
+    if revision is None:
         sys.stderr.write("Changes from before the members started are shown without a time\n")
-        return max(0, newest - OLDER)
-    return found
+        return max(0, newest - FALLBACK_REVISION_COUNT)
+    return revision
 
 
-async def _events(
-    link: ClusterConnections, prefix: bytes, after: int, until: int
+async def _fetch_key_events(
+    connections: ClusterConnections, prefix: bytes, after: int, until: int
 ) -> list[KeyEvent]:
     """Return the changes of keys after one revision, up to another."""
-    found: list[KeyEvent] = []
+    events: list[KeyEvent] = []
 
-    def note(answer: pb.WatchResponse) -> None:
-        found.extend(
+    def record_events(response: pb.WatchResponse) -> None:
+        events.extend(
             KeyEvent(event.kv.mod_revision, event.kv.key, bool(event.type))
-            for event in answer.events
+            for event in response.events
         )
 
-    changes = Changes(link.transport, link.view, (prefix or b"\0", end_of(prefix)), after=after)
-    changes.on_answer = note
-    await changes.start()
+    watch = WatchStream(
+        connections.transport,
+        connections.view,
+        (prefix or b"\0", get_prefix_range_end(prefix)),
+        after=after,
+    )
+    watch.on_response = record_events
+    await watch.start()
     # If the last writes were to other keys, no event shows that this prefix is complete. The
     # response to a progress request does.
-    while changes.known < until:
-        await changes.ask_progress()
-        await changes.read()
-    return [event for event in found if event.revision <= until]
+    while watch.received_revision < until:
+        await watch.request_progress()
+        await watch.read()
+    return [event for event in events if event.revision <= until]
 
 
-def _writers(connection: Connection, events: Sequence[KeyEvent]) -> dict[int, insightpb.Writer]:
+def _fetch_revision_authors(
+    connection: Connection, events: Sequence[KeyEvent]
+) -> dict[int, insightpb.Writer]:
     """Return who wrote each revision. Empty for etcd, which does not record it."""
     revisions = sorted({event.revision for event in events})
-    found: dict[int, insightpb.Writer] = {}
-    for at in range(0, len(revisions), _ASKED):
-        asked = insightpb.WritersRequest(revisions=revisions[at : at + _ASKED])
+    writers: dict[int, insightpb.Writer] = {}
+    for start in range(0, len(revisions), _MAX_REVISIONS_PER_QUERY):
+        request = insightpb.WritersRequest(
+            revisions=revisions[start : start + _MAX_REVISIONS_PER_QUERY]
+        )
         try:
-            answer = connection.ask(WRITERS, asked)
-        except Refused as error:
+            response = connection.request(WRITERS, request)
+        except InvalidRequest as error:
             if error.code != UNKNOWN_METHOD:
                 raise
             break
-        found.update((writer.revision, writer) for writer in answer.writers)
-    return found
+        writers.update((writer.revision, writer) for writer in response.writers)
+    return writers
 
 
-def lines(events: Sequence[KeyEvent], writers: dict[int, insightpb.Writer]) -> Iterator[str]:
+def format_history(
+    events: Sequence[KeyEvent], writers: dict[int, insightpb.Writer]
+) -> Iterator[str]:
     """Yield one line for each group of changes that a user made in the same second."""
 
-    def deed(event: KeyEvent) -> tuple[str, str, bool]:
+    def get_group_key(event: KeyEvent) -> tuple[str, str, bool]:
         writer = writers.get(event.revision, insightpb.Writer())
-        when = _clock(writer.time / 1000) if writer.HasField("time") else ""
-        return when, writer.user, event.is_deleted
+        time_text = _format_utc(writer.time / 1000) if writer.HasField("time") else ""
+        return time_text, writer.user, event.is_deleted
 
-    for (when, user, is_deleted), some in groupby(events, key=deed):
-        group = list(some)
-        keys = list(dict.fromkeys(shown(event.key) for event in group))
+    for (time_text, user, is_deleted), grouped in groupby(events, key=get_group_key):
+        group = list(grouped)
+        keys = list(dict.fromkeys(escape_for_terminal(event.key) for event in group))
         verb = "deleted" if is_deleted else "wrote"
-        names = ", ".join(keys[:SHOWN_KEYS])
-        what = names if len(keys) <= SHOWN_KEYS else f"{len(keys):,} keys: {names}, ..."
-        who = f"{shown(user)} {verb}" if user else verb
-        yield f"{when:<19}  revision {group[-1].revision}  {who} {what}".lstrip()
+        names = ", ".join(keys[:MAX_KEYS_PER_LINE])
+        keys_text = names if len(keys) <= MAX_KEYS_PER_LINE else f"{len(keys):,} keys: {names}, ..."
+        action = f"{escape_for_terminal(user)} {verb}" if user else verb
+        yield f"{time_text:<19}  revision {group[-1].revision}  {action} {keys_text}".lstrip()
 
 
 # --- undo -----------------------------------------------------------------------------------------
 
 
-class Difference(NamedTuple):
-    """A key that has changed. Each of ``then`` and ``now`` is None if the key did not exist at that
+class KeyDiff(NamedTuple):
+    """A key that has changed. Each of ``old`` and ``current`` is None if the key did not exist at that
     time."""
 
     key: bytes
-    then: mvccpb.KeyValue | None
-    now: mvccpb.KeyValue | None
+    old: mvccpb.KeyValue | None
+    current: mvccpb.KeyValue | None
 
     @property
     def is_leased(self) -> bool:
-        return any(pair is not None and pair.lease for pair in (self.then, self.now))
+        return any(pair is not None and pair.lease for pair in (self.old, self.current))
 
     def __str__(self) -> str:
-        key = shown(self.key)
-        if self.now is None:
-            return f"recreate  {key}: {_short(self.then)}"
-        if self.then is None:
-            return f"delete    {key}: {_short(self.now)}"
-        return f"revert    {key}: {_short(self.now)} -> {_short(self.then)}"
-
-
-def _short(pair: mvccpb.KeyValue | None) -> str:
-    # Truncate first, because values can have several megabytes.
-    text = shown(pair.value[: 4 * _SHORT + 4] if pair is not None else b"")
-    return text if len(text) <= _SHORT else f"{text[:_SHORT]}..."
-
-
-def undo(call: Invocation) -> int:
-    """Return the keys under a prefix to their state at an earlier time."""
-    [word] = check_words(call, 1, 1, "undo requires one prefix")
-    if not call["at"]:
-        raise Failure(
-            "specify the time or revision to return to: --at '10:42:00', or --at REVISION",
-            BAD_ARGUMENTS,
+        key = escape_for_terminal(self.key)
+        if self.current is None:
+            return f"recreate  {key}: {_abbreviate_value(self.old)}"
+        if self.old is None:
+            return f"delete    {key}: {_abbreviate_value(self.current)}"
+        return (
+            f"revert    {key}: {_abbreviate_value(self.current)} -> {_abbreviate_value(self.old)}"
         )
-    prefix, connection = raw(word), Connection(call)
-    then: Iterable[mvccpb.KeyValue]
-    if call["from"]:
-        revision, then = _in_archive(call, prefix)
+
+
+def _abbreviate_value(pair: mvccpb.KeyValue | None) -> str:
+    # Truncate first, because values can have several megabytes.
+    text = escape_for_terminal(pair.value[: 4 * _MAX_VALUE_CHARS + 4] if pair is not None else b"")
+    return text if len(text) <= _MAX_VALUE_CHARS else f"{text[:_MAX_VALUE_CHARS]}..."
+
+
+def run_undo(invocation: Invocation) -> int:
+    """Return the keys under a prefix to their state at an earlier time."""
+    [arg] = require_args(invocation, 1, 1, "undo requires one prefix")
+    if not invocation["at"]:
+        raise CommandError(
+            "specify the time or revision to return to: --at '10:42:00', or --at REVISION",
+            EXIT_BAD_ARGS,
+        )
+    prefix, connection = encode_arg(arg), Connection(invocation)
+    old_kvs: Iterable[mvccpb.KeyValue]
+    if invocation["from"]:
+        revision, old_kvs = _read_keys_from_archive(invocation, prefix)
     else:
-        revision = _revision(connection, call["at"])
-        then = _pairs(connection, prefix, revision)
-    found = list(differences(then, _pairs(connection, prefix)))
+        revision = _resolve_revision(connection, invocation["at"])
+        old_kvs = _iter_key_values(connection, prefix, revision)
+    all_diffs = list(diff_key_values(old_kvs, _iter_key_values(connection, prefix)))
     # A lock that was recreated without its lease would be held forever.
-    wanted = [one for one in found if not one.is_leased]
-    _show(wanted, len(found) - len(wanted), revision)
-    if not wanted:
+    diffs = [diff for diff in all_diffs if not diff.is_leased]
+    _print_undo_preview(diffs, len(all_diffs) - len(diffs), revision)
+    if not diffs:
         return 0
-    _ask(is_sure=call["yes"])
-    changed = sum(len(_carry_out(connection, some)) for some in _transactions(wanted))
-    write(f"Restored {_keys(len(wanted) - changed)} to revision {revision}\n")
-    if changed:
+    _confirm_undo(assume_yes=invocation["yes"])
+    conflicts = sum(len(_revert_keys(connection, batch)) for batch in _batch_diffs(diffs))
+    write_stdout(f"Restored {_format_key_count(len(diffs) - conflicts)} to revision {revision}\n")
+    if conflicts:
         sys.stderr.write(
-            f"Skipped {_keys(changed)}, because other clients made changes in the meantime. Run the"
+            f"Skipped {_format_key_count(conflicts)}, because other clients made changes in the meantime. Run the"
             " command again to review them\n"
         )
-        return FAILED
+        return EXIT_ERROR
     return 0
 
 
-def _keys(count: int) -> str:
+def _format_key_count(count: int) -> str:
     return f"{count:,} key{'' if count == 1 else 's'}"
 
 
-def _revision(connection: Connection, text: str) -> int:
+def _resolve_revision(connection: Connection, text: str) -> int:
     # Imported here because few commands need it.
     from kvorum.sidecar.backup.errors import BackupError
-    from kvorum.sidecar.backup.moment import read_moment
+    from kvorum.sidecar.backup.moment import parse_revision_or_time
 
     try:
-        moment = read_moment(text, datetime.now(UTC))
+        target = parse_revision_or_time(text, datetime.now(UTC))
     except BackupError as error:
-        raise Failure(str(error), BAD_ARGUMENTS) from None
-    if isinstance(moment, int):
-        return moment
-    found = revision_at(connection, moment.timestamp())
-    if found is None:
-        raise Failure(
+        raise CommandError(str(error), EXIT_BAD_ARGS) from None
+    if isinstance(target, int):
+        return target
+    revision = fetch_revision_at_time(connection, target.timestamp())
+    if revision is None:
+        raise CommandError(
             f"no member knows the revision at {text}, because members remember times only since"
             " they started: specify a revision, or a backup archive (--from)"
         )
-    return found
+    return revision
 
 
-def _pairs(connection: Connection, prefix: bytes, revision: int = 0) -> Iterator[mvccpb.KeyValue]:
-    for page in read_pages(connection, prefix, revision=revision):
+def _iter_key_values(
+    connection: Connection, prefix: bytes, revision: int = 0
+) -> Iterator[mvccpb.KeyValue]:
+    for page in iter_range_pages(connection, prefix, revision=revision):
         yield from page.kvs
 
 
-def _in_archive(call: Invocation, prefix: bytes) -> tuple[int, list[mvccpb.KeyValue]]:
+def _read_keys_from_archive(
+    invocation: Invocation, prefix: bytes
+) -> tuple[int, list[mvccpb.KeyValue]]:
     """Return the revision at the time that --at specifies, and the keys at that revision."""
-    from kvorum.commands.tools.archives import open_moment
-    from kvorum.member.mvcc.at_rest import live
+    from kvorum.commands.tools.archives import open_archive_at_revision
+    from kvorum.member.mvcc.at_rest import read_live_records
 
-    with open_moment(call["from"], call, prefix) as (revision, view):
-        records = live(view, prefix).values()
+    with open_archive_at_revision(invocation["from"], invocation, prefix) as (revision, view):
+        records = read_live_records(view, prefix).values()
         return revision, [mvccpb.KeyValue.FromString(record) for record in records]
 
 
-def differences(
-    then: Iterable[mvccpb.KeyValue], now: Iterable[mvccpb.KeyValue]
-) -> Iterator[Difference]:
+def diff_key_values(
+    old_kvs: Iterable[mvccpb.KeyValue], current_kvs: Iterable[mvccpb.KeyValue]
+) -> Iterator[KeyDiff]:
     """Yield the keys that differ. Both iterables must be sorted by key, and are read in
     parallel."""
-    olds = (Difference(pair.key, pair, None) for pair in then)
-    news = (Difference(pair.key, None, pair) for pair in now)
+    old_diffs = (KeyDiff(pair.key, pair, None) for pair in old_kvs)
+    new_diffs = (KeyDiff(pair.key, None, pair) for pair in current_kvs)
     by_key = attrgetter("key")
-    for key, some in groupby(merge(olds, news, key=by_key), key=by_key):
-        first, *second = some  # if a key is in both, the old one comes first
-        old, new = first.then, second[0].now if second else first.now
+    for key, grouped in groupby(merge(old_diffs, new_diffs, key=by_key), key=by_key):
+        first, *second = grouped  # if a key is in both, the old one comes first
+        old, new = first.old, second[0].current if second else first.current
         if old is None or new is None or (old.value, old.lease) != (new.value, new.lease):
-            yield Difference(key, old, new)
+            yield KeyDiff(key, old, new)
 
 
-def _show(wanted: Sequence[Difference], leased: int, revision: int) -> None:
-    for one in wanted[:SHOWN]:
-        write(f"{one}\n")
-    if len(wanted) > SHOWN:
-        write(f"and {len(wanted) - SHOWN:,} more\n")
-    if not wanted:
-        write(f"Nothing to undo: there are no differences from revision {revision}\n")
+def _print_undo_preview(diffs: Sequence[KeyDiff], leased: int, revision: int) -> None:
+    for diff in diffs[:MAX_PREVIEW_CHANGES]:
+        write_stdout(f"{diff}\n")
+    if len(diffs) > MAX_PREVIEW_CHANGES:
+        write_stdout(f"and {len(diffs) - MAX_PREVIEW_CHANGES:,} more\n")
+    if not diffs:
+        write_stdout(f"Nothing to undo: there are no differences from revision {revision}\n")
     if leased:
-        write(f"Skipped {_keys(leased)} with a lease\n")
+        write_stdout(f"Skipped {_format_key_count(leased)} with a lease\n")
 
 
-def _ask(*, is_sure: bool) -> None:
-    if is_sure:
+def _confirm_undo(*, assume_yes: bool) -> None:
+    if assume_yes:
         return
     sys.stdout.flush()
     # Unlike a restore, this overwrites keys that are in use, so scripts must confirm it explicitly.
     if not sys.stdin.isatty():
-        raise Failure("nothing was changed: to apply these changes, add --yes", INTERRUPTED)
+        raise CommandError(
+            "nothing was changed: to apply these changes, add --yes", EXIT_INTERRUPTED
+        )
     sys.stderr.write("Continue? [y/N] ")
     sys.stderr.flush()
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise Failure("nothing was changed", INTERRUPTED)
+        raise CommandError("nothing was changed", EXIT_INTERRUPTED)
 
 
-def _transactions(wanted: Sequence[Difference]) -> Iterator[list[Difference]]:
-    some: list[Difference] = []
+def _batch_diffs(diffs: Sequence[KeyDiff]) -> Iterator[list[KeyDiff]]:
+    batch: list[KeyDiff] = []
     size = 0
-    for one in wanted:
+    for diff in diffs:
         # The key is also in the condition.
-        weight = len(one.key) * 2 + (len(one.then.value) if one.then is not None else 0)
-        if some and (len(some) == _STEPS or size + weight > _BYTES):
-            yield some
-            some, size = [], 0
-        some.append(one)
-        size += weight
-    if some:
-        yield some
+        diff_size = len(diff.key) * 2 + (len(diff.old.value) if diff.old is not None else 0)
+        if batch and (len(batch) == _MAX_TXN_OPS or size + diff_size > _MAX_TXN_BYTES):
+            yield batch
+            batch, size = [], 0
+        batch.append(diff)
+        size += diff_size
+    if batch:
+        yield batch
 
 
-def _carry_out(connection: Connection, wanted: list[Difference]) -> list[Difference]:
+def _revert_keys(connection: Connection, diffs: list[KeyDiff]) -> list[KeyDiff]:
     """Restore some keys, unless they have changed since they were read. Return those that have."""
-    request = pb.TxnRequest(compare=map(_same, wanted), success=map(_back, wanted))
+    request = pb.TxnRequest(
+        compare=map(_make_unchanged_compare, diffs), success=map(_make_revert_op, diffs)
+    )
     try:
-        if connection.ask(TXN, request).succeeded:
+        if connection.request(TXN, request).succeeded:
             return []
-    except Refused as error:
-        if TOO_MANY not in error.message or len(wanted) == 1:
+    except InvalidRequest as error:
+        if TOO_MANY_OPS_MESSAGE not in error.message or len(diffs) == 1:
             raise
-    if len(wanted) == 1:
-        return wanted
+    if len(diffs) == 1:
+        return diffs
     # The server's limit may be lower. Also, a single changed key fails the whole transaction, so
     # split it in half to find that key.
-    middle = len(wanted) // 2
-    halves = wanted[:middle], wanted[middle:]
-    return [one for half in halves for one in _carry_out(connection, half)]
+    middle = len(diffs) // 2
+    halves = diffs[:middle], diffs[middle:]
+    return [diff for half in halves for diff in _revert_keys(connection, half)]
 
 
-def _same(one: Difference) -> pb.Compare:
-    revision = one.now.mod_revision if one.now is not None else 0
-    return pb.Compare(key=one.key, target=pb.Compare.MOD, mod_revision=revision)
+def _make_unchanged_compare(diff: KeyDiff) -> pb.Compare:
+    revision = diff.current.mod_revision if diff.current is not None else 0
+    return pb.Compare(key=diff.key, target=pb.Compare.MOD, mod_revision=revision)
 
 
-def _back(one: Difference) -> pb.RequestOp:
-    if one.then is None:
-        return pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=one.key))
-    return pb.RequestOp(request_put=pb.PutRequest(key=one.key, value=one.then.value))
+def _make_revert_op(diff: KeyDiff) -> pb.RequestOp:
+    if diff.old is None:
+        return pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=diff.key))
+    return pb.RequestOp(request_put=pb.PutRequest(key=diff.key, value=diff.old.value))

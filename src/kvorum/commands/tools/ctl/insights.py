@@ -6,8 +6,8 @@ import re
 import time
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from kvorum.client.errors import Denied, Error, Refused, Unavailable
-from kvorum.client.methods import Method
+from kvorum.client.errors import AccessDenied, Error, InvalidRequest, Unavailable
+from kvorum.client.methods import RpcMethod
 from kvorum.client.session import Endpoint
 from kvorum.commands.tools.ctl.connection import Connection
 from kvorum.commands.tools.options import Invocation
@@ -19,42 +19,46 @@ if TYPE_CHECKING:
 M = TypeVar("M")
 
 _SERVICE: Final = "/insightpb.Insight"
-DIAGNOSE: Final = Method(f"{_SERVICE}/Diagnose", pb.DiagnoseResponse, repeatable=True, local=True)
-EVENTS: Final = Method(f"{_SERVICE}/Events", pb.EventsResponse, repeatable=True, local=True)
-WRITERS: Final = Method(f"{_SERVICE}/Writers", pb.WritersResponse, repeatable=True, local=True)
-BACKUPS: Final = Method(f"{_SERVICE}/Backups", pb.BackupsResponse, repeatable=True, local=True)
-MEMBERS: Final = Method(f"{_SERVICE}/Members", pb.MembersResponse, repeatable=True, local=True)
-VISIT: Final = Method(f"{_SERVICE}/Visit", pb.VisitResponse, repeatable=True, local=True)
+DIAGNOSE: Final = RpcMethod(f"{_SERVICE}/Diagnose", pb.DiagnoseResponse, retryable=True, local=True)
+EVENTS: Final = RpcMethod(f"{_SERVICE}/Events", pb.EventsResponse, retryable=True, local=True)
+WRITERS: Final = RpcMethod(f"{_SERVICE}/Writers", pb.WritersResponse, retryable=True, local=True)
+BACKUPS: Final = RpcMethod(f"{_SERVICE}/Backups", pb.BackupsResponse, retryable=True, local=True)
+MEMBERS: Final = RpcMethod(f"{_SERVICE}/Members", pb.MembersResponse, retryable=True, local=True)
+VISIT: Final = RpcMethod(f"{_SERVICE}/Visit", pb.VisitResponse, retryable=True, local=True)
 
 UNKNOWN_METHOD: Final = "UNIMPLEMENTED"
 """The error code of members that run etcd."""
-_UNREACHABLE: Final = re.compile(r"^cannot connect to \S+: (\[Errno -?\d+\] )?")
-_UNVERIFIED: Final = re.compile(r"certificate verify failed: (.*?)\.? \(_ssl")
-_MUTE: Final = "no response in time"
+_CONNECT_ERROR_PATTERN: Final = re.compile(r"^cannot connect to \S+: (\[Errno -?\d+\] )?")
+_CERT_ERROR_PATTERN: Final = re.compile(r"certificate verify failed: (.*?)\.? \(_ssl")
+_NO_RESPONSE_MESSAGE: Final = "no response in time"
 """The client's error message for a server that accepts connections but sends nothing."""
 
 
-def ask_member(
-    call: Invocation,
+def query_member(
+    invocation: Invocation,
     connection: Connection,
-    method: Method[M],
+    method: RpcMethod[M],
     request: Message,
     *,
-    at: Endpoint,
+    endpoint: Endpoint,
 ) -> M:
     """Return the response of one member, even if there is no majority. Raises the client's
     errors."""
     try:
-        return _admitted(call, connection, at).ask(method, request, at=at)
-    except (Denied, Unavailable):
+        return _get_authenticated_connection(invocation, connection, endpoint).request(
+            method, request, endpoint=endpoint
+        )
+    except (AccessDenied, Unavailable):
         # The cluster may have lost its majority just before the login.
-        admitted = _admitted(call, connection, at)
-        if admitted is connection:
+        authenticated = _get_authenticated_connection(invocation, connection, endpoint)
+        if authenticated is connection:
             raise
-        return admitted.ask(method, request, at=at)
+        return authenticated.request(method, request, endpoint=endpoint)
 
 
-def _admitted(call: Invocation, connection: Connection, at: Endpoint) -> Connection:
+def _get_authenticated_connection(
+    invocation: Invocation, connection: Connection, endpoint: Endpoint
+) -> Connection:
     """Return an authenticated connection. A login requires a majority. Without one, a member checks
     the password itself, and allows the user to see the state of the cluster."""
     settings = connection.session.settings
@@ -62,53 +66,66 @@ def _admitted(call: Invocation, connection: Connection, at: Endpoint) -> Connect
         return connection
     request = pb.VisitRequest(name=settings.user, password=settings.password)
     try:
-        visit = Connection(with_flags(call, user="")).ask(VISIT, request, at=at)
-    except Refused:  # a normal login works, or the server runs etcd
+        visit = Connection(override_flags(invocation, user="")).request(
+            VISIT, request, endpoint=endpoint
+        )
+    except InvalidRequest:  # a normal login works, or the server runs etcd
         return connection
-    return Connection(with_flags(call, **{"user": "", "auth-jwt-token": visit.token}))
+    return Connection(override_flags(invocation, **{"user": "", "auth-jwt-token": visit.token}))
 
 
-def with_flags(call: Invocation, **flags: Any) -> Invocation:
+def override_flags(invocation: Invocation, **flags: Any) -> Invocation:
     """Return a copy of a command line with other values for some flags."""
-    return Invocation(call.path, call.words, {**call.given, **flags}, call.behind)
+    return Invocation(
+        invocation.path,
+        invocation.args,
+        {**invocation.explicit_flags, **flags},
+        invocation.trailing_count,
+    )
 
 
-def silence_of(error: Error) -> str:
+def describe_unreachable(error: Error) -> str:
     """Return briefly why a server cannot be reached."""
     if error.message.startswith("context deadline exceeded"):
-        return _MUTE
-    why = _UNREACHABLE.sub("", error.message)
-    if rejected := _UNVERIFIED.search(why):
+        return _NO_RESPONSE_MESSAGE
+    reason = _CONNECT_ERROR_PATTERN.sub("", error.message)
+    if rejected := _CERT_ERROR_PATTERN.search(reason):
         return f"its certificate was rejected: {rejected[1]}"
-    return "it accepts connections but does not respond" if why == _MUTE else why.lower()
+    return (
+        "it accepts connections but does not respond"
+        if reason == _NO_RESPONSE_MESSAGE
+        else reason.lower()
+    )
 
 
-def moment(unix_ms: int) -> str:
+def format_short_time(unix_ms: int) -> str:
     """Format a UTC time: ``10:31`` if it is today, otherwise with its day."""
     then, now = time.gmtime(unix_ms / 1000), time.gmtime()
     is_today = then[:3] == now[:3]
     return time.strftime("%H:%M" if is_today else f"{then.tm_mday} %b %H:%M", then)
 
 
-def named(message: Message) -> dict[str, Any]:
+def message_to_dict(message: Message) -> dict[str, Any]:
     """Convert a message to a value for JSON, with the names of enum values. Unknown fields are
     omitted; all others are included, even if they are 0 or empty."""
-    found: dict[str, Any] = {}
+    result: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
         if field.name == "header" or (field.has_presence and not message.HasField(field.name)):
             continue
         value = getattr(message, field.name)
-        is_one = isinstance(value, str | bytes | int | float) or hasattr(value, "ListFields")
-        found[field.name] = (
-            _value(field, value) if is_one else [_value(field, one) for one in value]
+        is_singular = isinstance(value, str | bytes | int | float) or hasattr(value, "ListFields")
+        result[field.name] = (
+            _convert_field_value(field, value)
+            if is_singular
+            else [_convert_field_value(field, item) for item in value]
         )
-    return found
+    return result
 
 
-def _value(field: Any, value: Any) -> Any:
+def _convert_field_value(field: Any, value: Any) -> Any:
     if field.message_type is not None:
-        return named(value)
+        return message_to_dict(value)
     if field.enum_type is not None:
-        known = field.enum_type.values_by_number.get(value)
-        return known.name if known else value
+        enum_value = field.enum_type.values_by_number.get(value)
+        return enum_value.name if enum_value else value
     return value.decode("utf-8", "surrogateescape") if isinstance(value, bytes) else value

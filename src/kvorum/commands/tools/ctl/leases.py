@@ -6,146 +6,167 @@ import sys
 from time import sleep
 from typing import Any
 
-from kvorum.client.errors import Error, Lost, OutcomeUnknown, Unavailable
-from kvorum.client.methods import GRANT, KEEP_ALIVE, LEASES, REVOKE, TIME_TO_LIVE
-from kvorum.commands.tools.ctl.connection import Connection, check_words
-from kvorum.commands.tools.ctl.failures import failure
-from kvorum.commands.tools.ctl.keys import lease_id
-from kvorum.commands.tools.ctl.show import USUAL, check_format, plain, show, write, write_json
-from kvorum.commands.tools.errors import BAD_ARGUMENTS, BAD_CONNECTION, Failure
+from kvorum.client.errors import Error, LeaseLost, OutcomeUnknown, Unavailable
+from kvorum.client.methods import KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, LEASES, TIME_TO_LIVE
+from kvorum.commands.tools.ctl.connection import Connection, require_args
+from kvorum.commands.tools.ctl.failures import to_command_error
+from kvorum.commands.tools.ctl.keys import parse_lease_id
+from kvorum.commands.tools.ctl.show import (
+    DEFAULT_FORMATS,
+    check_output_format,
+    print_json,
+    print_response,
+    to_go_json_dict,
+    write_stdout,
+)
+from kvorum.commands.tools.errors import EXIT_BAD_ARGS, EXIT_BAD_CONNECTION, CommandError
 from kvorum.commands.tools.options import INT, Invocation
 from kvorum.common.pb import etcdserverpb as pb
 
 _RETRY_SECONDS = 0.5
 
 
-def grant(call: Invocation) -> int:
-    [word] = check_words(call, 1, 1, "lease grant command needs TTL argument")
-    check_format(call)
+def run_lease_grant(invocation: Invocation) -> int:
+    [arg] = require_args(invocation, 1, 1, "lease grant command needs TTL argument")
+    check_output_format(invocation)
     try:
-        seconds = INT.parse(word)
+        ttl = INT.parse(arg)
     except ValueError as error:
-        raise Failure(f"bad TTL ({error})", BAD_ARGUMENTS) from None
+        raise CommandError(f"bad TTL ({error})", EXIT_BAD_ARGS) from None
     try:
-        answer = Connection(call).ask(GRANT, pb.LeaseGrantRequest(TTL=seconds))
+        response = Connection(invocation).request(LEASE_GRANT, pb.LeaseGrantRequest(TTL=ttl))
     except Error as error:
-        raise failure(error, call, "failed to grant lease ({})") from None
-    if call["write-out"] == "simple":
-        write(f"lease {answer.ID:016x} granted with TTL({answer.TTL}s)\n")
+        raise to_command_error(error, invocation, "failed to grant lease ({})") from None
+    if invocation["write-out"] == "simple":
+        write_stdout(f"lease {response.ID:016x} granted with TTL({response.TTL}s)\n")
         return 0
-    known = {"ID": answer.ID, "TTL": answer.TTL}
-    return _show(call, answer, {**known, "Error": answer.error}, known)
+    json_fields = {"ID": response.ID, "TTL": response.TTL}
+    return _print_lease_response(
+        invocation, response, {**json_fields, "Error": response.error}, json_fields
+    )
 
 
-def revoke(call: Invocation) -> int:
-    [word] = check_words(call, 1, 1, "lease revoke command needs 1 argument")
-    check_format(call, USUAL - {"protobuf"})
-    lease = lease_id(word)
+def run_lease_revoke(invocation: Invocation) -> int:
+    [arg] = require_args(invocation, 1, 1, "lease revoke command needs 1 argument")
+    check_output_format(invocation, DEFAULT_FORMATS - {"protobuf"})
+    lease = parse_lease_id(arg)
     try:
-        answer = Connection(call).ask(REVOKE, pb.LeaseRevokeRequest(ID=lease))
+        response = Connection(invocation).request(LEASE_REVOKE, pb.LeaseRevokeRequest(ID=lease))
     except Error as error:
-        raise failure(error, call, "failed to revoke lease ({})") from None
-    return show(call, answer, lambda: f"lease {lease:016x} revoked\n")
+        raise to_command_error(error, invocation, "failed to revoke lease ({})") from None
+    return print_response(invocation, response, lambda: f"lease {lease:016x} revoked\n")
 
 
-def time_to_live(call: Invocation) -> int:
-    [word] = check_words(call, 1, 1, "lease timetolive command needs lease ID as argument")
-    check_format(call)
-    request = pb.LeaseTimeToLiveRequest(ID=lease_id(word), keys=call["keys"])
-    answer = Connection(call).ask(TIME_TO_LIVE, request)
-    if call["write-out"] == "simple":
-        write(_time_line(answer, with_keys=call["keys"]))
+def run_lease_timetolive(invocation: Invocation) -> int:
+    [arg] = require_args(invocation, 1, 1, "lease timetolive command needs lease ID as argument")
+    check_output_format(invocation)
+    request = pb.LeaseTimeToLiveRequest(ID=parse_lease_id(arg), keys=invocation["keys"])
+    response = Connection(invocation).request(TIME_TO_LIVE, request)
+    if invocation["write-out"] == "simple":
+        write_stdout(_format_lease_ttl(response, with_keys=invocation["keys"]))
         return 0
-    from kvorum.commands.tools.ctl.fields import quoted
+    from kvorum.commands.tools.ctl.fields import quote_bytes
 
-    known = {"id": answer.ID, "ttl": answer.TTL, "granted-ttl": answer.grantedTTL}
+    json_fields = {"id": response.ID, "ttl": response.TTL, "granted-ttl": response.grantedTTL}
     rows: list[tuple[str, object]] = [
-        ("ID", answer.ID),
-        ("TTL", answer.TTL),
-        ("GrantedTTL", answer.grantedTTL),
+        ("ID", response.ID),
+        ("TTL", response.TTL),
+        ("GrantedTTL", response.grantedTTL),
     ]
-    rows += [("Key", quoted(key)) for key in answer.keys]
+    rows += [("Key", quote_bytes(key)) for key in response.keys]
     # Go writes an empty list as null.
-    return _show(call, answer, {**known, "keys": list(answer.keys) or None}, rows)
+    return _print_lease_response(
+        invocation, response, {**json_fields, "keys": list(response.keys) or None}, rows
+    )
 
 
-def _time_line(answer: pb.LeaseTimeToLiveResponse, *, with_keys: bool) -> bytes:
+def _format_lease_ttl(response: pb.LeaseTimeToLiveResponse, *, with_keys: bool) -> bytes:
     # This is the servers' response for an unknown lease.
-    if answer.grantedTTL == 0 and answer.TTL == -1:
-        return b"lease %016x already expired\n" % answer.ID
+    if response.grantedTTL == 0 and response.TTL == -1:
+        return b"lease %016x already expired\n" % response.ID
     line = b"lease %016x granted with TTL(%ds), remaining(%ds)" % (
-        answer.ID,
-        answer.grantedTTL,
-        answer.TTL,
+        response.ID,
+        response.grantedTTL,
+        response.TTL,
     )
     if with_keys:
-        line += b", attached keys([%s])" % b" ".join(answer.keys)
+        line += b", attached keys([%s])" % b" ".join(response.keys)
     return line + b"\n"
 
 
-def show_all(call: Invocation) -> int:
-    check_format(call)
-    answer = Connection(call).ask(LEASES, pb.LeaseLeasesRequest())
-    found = [lease.ID for lease in answer.leases]
-    if call["write-out"] == "simple":
-        write(f"found {len(found)} leases\n" + "".join(f"{lease:016x}\n" for lease in found))
+def run_lease_list(invocation: Invocation) -> int:
+    check_output_format(invocation)
+    response = Connection(invocation).request(LEASES, pb.LeaseLeasesRequest())
+    lease_ids = [lease.ID for lease in response.leases]
+    if invocation["write-out"] == "simple":
+        write_stdout(
+            f"found {len(lease_ids)} leases\n" + "".join(f"{lease:016x}\n" for lease in lease_ids)
+        )
         return 0
-    listed = {"leases": [{"id": lease} for lease in found]}
-    return _show(call, answer, listed, [("ID", lease) for lease in found])
+    json_fields = {"leases": [{"id": lease} for lease in lease_ids]}
+    return _print_lease_response(
+        invocation, response, json_fields, [("ID", lease) for lease in lease_ids]
+    )
 
 
-def keep_alive(call: Invocation) -> int:
-    [word] = check_words(call, 1, 1, "lease keep-alive command needs lease ID as argument")
-    check_format(call)
-    lease = lease_id(word)
-    connection = Connection(call)
+def run_lease_keep_alive(invocation: Invocation) -> int:
+    [arg] = require_args(invocation, 1, 1, "lease keep-alive command needs lease ID as argument")
+    check_output_format(invocation)
+    lease = parse_lease_id(arg)
+    connection = Connection(invocation)
     try:
         while True:
-            wait = _renew(call, connection, lease)
-            if call["once"]:
+            delay = _renew_lease(invocation, connection, lease)
+            if invocation["once"]:
                 return 0
-            sleep(wait)
-    except Lost as error:
-        if call["once"]:
-            raise failure(error, call, code=BAD_CONNECTION) from None
+            sleep(delay)
+    except LeaseLost as error:
+        if invocation["once"]:
+            raise to_command_error(error, invocation, code=EXIT_BAD_CONNECTION) from None
     sys.stdout.write(f"lease {lease:016x} expired or revoked.\n")
     return 0
 
 
-def _renew(call: Invocation, connection: Connection, lease: int) -> float:
+def _renew_lease(invocation: Invocation, connection: Connection, lease: int) -> float:
     """Renew a lease and print the result. Return how many seconds to wait until the next
     renewal."""
     try:
-        answer = connection.ask(KEEP_ALIVE, pb.LeaseKeepAliveRequest(ID=lease))
+        response = connection.request(KEEP_ALIVE, pb.LeaseKeepAliveRequest(ID=lease))
     except (Unavailable, OutcomeUnknown):
-        if call["once"]:
+        if invocation["once"]:
             raise
         # The next response will show whether the lease has expired in the meantime.
         return _RETRY_SECONDS
     # If the lease no longer exists, etcd responds with 0 seconds instead of an error.
-    if answer.TTL <= 0:
-        raise Lost("etcdserver: requested lease not found")
-    if call["write-out"] == "simple":
-        write(f"lease {answer.ID:016x} keepalived with TTL({answer.TTL})\n")
+    if response.TTL <= 0:
+        raise LeaseLost("etcdserver: requested lease not found")
+    if invocation["write-out"] == "simple":
+        write_stdout(f"lease {response.ID:016x} keepalived with TTL({response.TTL})\n")
     else:
-        known = {"ID": answer.ID, "TTL": answer.TTL}
-        _show(call, answer, known, known)
+        json_fields = {"ID": response.ID, "TTL": response.TTL}
+        _print_lease_response(invocation, response, json_fields, json_fields)
     sys.stdout.flush()
     # Wait for a third of the time to live, so that two renewals can fail before the lease expires.
-    return answer.TTL / 3
+    return response.TTL / 3
 
 
-def _show(call: Invocation, answer: Any, known: dict[str, Any], rows: Any) -> int:
+def _print_lease_response(
+    invocation: Invocation, response: Any, json_fields: dict[str, Any], rows: Any
+) -> int:
     """Print a response about a lease. As in etcdctl, the header's fields are on the top level in
     JSON, and protobuf contains only the header."""
-    name = call["write-out"]
-    if name == "json":
-        write_json({**plain(answer.header), **known})
-    elif name == "protobuf":
-        write(answer.header.SerializeToString())
+    output_format = invocation["write-out"]
+    if output_format == "json":
+        print_json({**to_go_json_dict(response.header), **json_fields})
+    elif output_format == "protobuf":
+        write_stdout(response.header.SerializeToString())
     else:
-        from kvorum.commands.tools.ctl.fields import header, lines
+        from kvorum.commands.tools.ctl.fields import format_field_lines, get_header_fields
 
         rows = rows.items() if isinstance(rows, dict) else rows
-        write(lines([*header(answer.header, call["hex"]), *rows]))
+        write_stdout(
+            format_field_lines(
+                [*get_header_fields(response.get_header_fields, invocation["hex"]), *rows]
+            )
+        )
     return 0

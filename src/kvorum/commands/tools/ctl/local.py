@@ -7,99 +7,127 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from kvorum.commands.up.home import Home, home_here, read
-from kvorum.commands.up.moving import follows_route, has_lost
+from kvorum.commands.up.home import MemberDir, find_local_member_dir, read_text_or_empty
+from kvorum.commands.up.moving import has_lost_address, uses_default_route
 from kvorum.common.pb import insightpb as pb
-from kvorum.member.ipc.lastwords import Speaker, has_run_since, is_unused, read_file
-from kvorum.sidecar.insight.lastwords import as_message
-from kvorum.sidecar.insight.launches import read_launches
-from kvorum.sidecar.insight.rules.stopped import explain, not_running
+from kvorum.member.ipc.lastwords import (
+    MemberIdentity,
+    has_run_since_exit,
+    is_data_dir_unused,
+    read_exit_report_file,
+)
+from kvorum.sidecar.insight.lastwords import exit_report_to_proto
+from kvorum.sidecar.insight.launches import read_launch_info_file
+from kvorum.sidecar.insight.rules.stopped import (
+    add_exit_reasons_to_findings,
+    update_findings_for_stopped_member,
+)
 
-OF_ETCD: Final = "/var/lib/etcd"
+ETCD_DEFAULT_DATA_DIR: Final = "/var/lib/etcd"
 """The usual data directory of a member that was migrated from etcd."""
-_THIS_MACHINE: Final = ("localhost", "127.0.0.1", "[::1]", "0.0.0.0", "[::]")
+_LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "[::1]", "0.0.0.0", "[::]")
 
 
-def _data_dirs(environ: Mapping[str, str]) -> list[str]:
+def _list_candidate_data_dirs(environ: Mapping[str, str]) -> list[str]:
     """Return where a member's data may be on this machine. The most specific place comes last."""
-    home = home_here(environ)
-    return list(filter(None, (OF_ETCD, home.folder, home.data, environ.get("ETCD_DATA_DIR"))))
+    member_dir = find_local_member_dir(environ)
+    return list(
+        filter(
+            None,
+            (
+                ETCD_DEFAULT_DATA_DIR,
+                member_dir.path,
+                member_dir.data_dir,
+                environ.get("ETCD_DATA_DIR"),
+            ),
+        )
+    )
 
 
-def add_launches(members: Iterable[pb.MemberReport], environ: Mapping[str, str]) -> None:
+def add_local_launch_info(members: Iterable[pb.MemberReport], environ: Mapping[str, str]) -> None:
     """Complete the members' launches. Only a member's own file has the command that starts it. And
     without a majority, members cannot verify that a user is root, so they hide other parts, too."""
     stored = {
-        one.id: one.launch
-        for data_dir in _data_dirs(environ)
-        for one in read_launches(os.path.join(data_dir, "member"))
+        record.id: record.launch
+        for data_dir in _list_candidate_data_dirs(environ)
+        for record in read_launch_info_file(os.path.join(data_dir, "member"))
     }
     for member in members:
         if member.silence and not member.launch.data_dir and member.id in stored:
             member.launch.CopyFrom(stored[member.id])
         if member.launch.data_dir and not member.launch.command:
-            for own in read_launches(os.path.join(member.launch.data_dir, "member"))[-1:]:
+            for own in read_launch_info_file(os.path.join(member.launch.data_dir, "member"))[-1:]:
                 # A member that joins again keeps its URLs, but gets a new ID.
                 if own.id == member.id or not {*own.peer_urls}.isdisjoint(member.peer_urls):
                     member.launch.CopyFrom(own.launch)
 
 
-def recognize(members: Sequence[pb.MemberReport], environ: Mapping[str, str]) -> None:
+def identify_members_from_files(
+    members: Sequence[pb.MemberReport], environ: Mapping[str, str]
+) -> None:
     """Give their IDs, names and launches to members that are only known by an endpoint."""
-    for data_dir in _data_dirs(environ):
-        speaker, _ = read_file(data_dir)
-        stored = read_launches(os.path.join(data_dir, "member"))
-        if speaker is None or not stored:
+    for data_dir in _list_candidate_data_dirs(environ):
+        identity, _ = read_exit_report_file(data_dir)
+        stored = read_launch_info_file(os.path.join(data_dir, "member"))
+        if identity is None or not stored:
             continue
         # Another cluster may use other ports on the same hosts, unless this member is asked, too.
-        if not any(_is_speaker(member, speaker) for member in members):
+        if not any(_matches_identity(member, identity) for member in members):
             continue
         for member in members:
-            host = _address(member.name)[0]
-            there = [one for one in stored if host in (_address(url)[0] for url in one.peer_urls)]
+            host = _split_host_port(member.name)[0]
+            same_host = [
+                record
+                for record in stored
+                if host in (_split_host_port(url)[0] for url in record.peer_urls)
+            ]
             # Members on one host cannot be told apart, because only their peer URLs are stored.
-            found = stored[-1:] if _is_speaker(member, speaker) else there
-            if len(found) == 1 and found[0].launch.member:
-                member.id, member.name = found[0].id, found[0].launch.member
-                member.launch.CopyFrom(found[0].launch)
+            matches = stored[-1:] if _matches_identity(member, identity) else same_host
+            if len(matches) == 1 and matches[0].launch.member:
+                member.id, member.name = matches[0].id, matches[0].launch.member
+                member.launch.CopyFrom(matches[0].launch)
 
 
-def add_local_words(found: pb.DiagnoseResponse, environ: Mapping[str, str]) -> None:
+def add_local_exit_reports(diagnosis: pb.DiagnoseResponse, environ: Mapping[str, str]) -> None:
     """Explain why a member is not responding, if its data directory is on this machine."""
-    for data_dir in _data_dirs(environ):
-        speaker, words = read_file(data_dir)
-        if speaker is None:
+    for data_dir in _list_candidate_data_dirs(environ):
+        identity, exit_report = read_exit_report_file(data_dir)
+        if identity is None:
             continue
-        for member in found.members:
-            if not member.silence or not _is_speaker(member, speaker):
+        for member in diagnosis.members:
+            if not member.silence or not _matches_identity(member, identity):
                 continue
-            if words is not None and not has_run_since(speaker, words):
-                member.last_words.CopyFrom(as_message(words))
-                explain(found.findings, found.members)
-            elif not member.HasField("last_words") and is_unused(data_dir, speaker):
-                home = home_here(environ)
-                not_running(found.findings, member, _move(home) if data_dir == home.data else "")
+            if exit_report is not None and not has_run_since_exit(identity, exit_report):
+                member.last_words.CopyFrom(exit_report_to_proto(exit_report))
+                add_exit_reasons_to_findings(diagnosis.findings, diagnosis.members)
+            elif not member.HasField("last_words") and is_data_dir_unused(data_dir, identity):
+                member_dir = find_local_member_dir(environ)
+                update_findings_for_stopped_member(
+                    diagnosis.findings,
+                    member,
+                    _describe_lost_address(member_dir) if data_dir == member_dir.data_dir else "",
+                )
 
 
-def _move(home: Home) -> str:
+def _describe_lost_address(member_dir: MemberDir) -> str:
     """Say that the machine has lost its member's address, if it has. The text is empty or starts
     with a space."""
-    host = read(home.address).partition("\n")[0].partition(" ")[0]
-    if not has_lost(home, host):
+    host = read_text_or_empty(member_dir.address_file).partition("\n")[0].partition(" ")[0]
+    if not has_lost_address(member_dir, host):
         return ""
     lost = f" This machine no longer has the address {host}."
-    if follows_route(home):
+    if uses_default_route(member_dir):
         return f"{lost} `kvorum up` moves the member to the new one."
     return f"{lost} If it has a new one, start the member with `kvorum up --advertise NEW_ADDRESS`."
 
 
-def _is_speaker(member: pb.MemberReport, speaker: Speaker) -> bool:
+def _matches_identity(member: pb.MemberReport, identity: MemberIdentity) -> bool:
     # If no member responds, the diagnosis has no IDs, and uses the endpoints as names.
-    return member.id == speaker.member or _address(member.name) in map(
-        _address, speaker.client_urls
+    return member.id == identity.member or _split_host_port(member.name) in map(
+        _split_host_port, identity.client_urls
     )
 
 
-def _address(url: str) -> tuple[str, str]:
+def _split_host_port(url: str) -> tuple[str, str]:
     host, _, port = url.rpartition("://")[2].rpartition(":")
-    return "localhost" if host in _THIS_MACHINE else host, port
+    return "localhost" if host in _LOCAL_HOSTS else host, port

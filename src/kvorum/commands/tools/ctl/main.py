@@ -8,21 +8,21 @@ import sys
 from typing import Final, NoReturn
 
 from kvorum.commands.tools import program
-from kvorum.commands.tools.ctl.commands import TOOL
-from kvorum.commands.tools.ctl.own import add_own_member
-from kvorum.commands.tools.environ import add_environment
+from kvorum.commands.tools.ctl.commands import ROOT_COMMAND
+from kvorum.commands.tools.ctl.own import apply_local_member_defaults
+from kvorum.commands.tools.environ import apply_env_flags
 from kvorum.commands.tools.options import Invocation
 
-_OBJECTS: Final = 200_000
+_GC_THRESHOLD: Final = 200_000
 """The garbage collector only runs after this number of new objects. Most commands finish before."""
-_WITHOUT_SERVER: Final = frozenset(("completion", "help", "options", "version"))
+_OFFLINE_COMMANDS: Final = frozenset(("completion", "help", "options", "version"))
 """The commands that do not connect to a server."""
 
 
-def start() -> NoReturn:
+def run_and_exit() -> NoReturn:
     """Run the program. Two shortcuts save a third of a short command's time: the garbage collector
     does not run while modules are imported, and memory is not freed before the process exits."""
-    gc.set_threshold(_OBJECTS)
+    gc.set_threshold(_GC_THRESHOLD)
     code = main()
     sys.stdout.flush()
     sys.stderr.flush()
@@ -30,27 +30,27 @@ def start() -> NoReturn:
 
 
 def main(args: list[str] | None = None) -> int:
-    return program.main(TOOL, args, run=run)
+    return program.main(ROOT_COMMAND, args, run=run_ctl_command)
 
 
-def run(call: Invocation) -> int:
+def run_ctl_command(invocation: Invocation) -> int:
     """Run a command. Its flags may also come from etcdctl's environment variables, or from the file
     of a member that ``kvorum up`` created on this machine."""
-    add_environment(call, os.environ)
-    if call.path[1:] and call.path[1].name not in _WITHOUT_SERVER:
-        add_own_member(call, os.environ)
-    if call["debug"]:
-        from kvorum.commands.tools.ctl.options import show_values
+    apply_env_flags(invocation, os.environ)
+    if invocation.path[1:] and invocation.path[1].name not in _OFFLINE_COMMANDS:
+        apply_local_member_defaults(invocation, os.environ)
+    if invocation["debug"]:
+        from kvorum.commands.tools.ctl.options import enable_debug_output
 
-        show_values(call)
+        enable_debug_output(invocation)
     try:
-        return program.run_command(call)
+        return program.run_command(invocation)
     except Exception as error:
         # Imported here because commands such as `help` and `version` do not need a client.
         from kvorum.client.errors import Error
 
         if not isinstance(error, Error):
             raise
-        from kvorum.commands.tools.ctl.failures import failure
+        from kvorum.commands.tools.ctl.failures import to_command_error
 
-        raise failure(error, call) from None
+        raise to_command_error(error, invocation) from None

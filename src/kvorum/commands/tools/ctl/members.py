@@ -11,38 +11,38 @@ from kvorum.client.methods import (
     MEMBER_REMOVE,
     MEMBER_UPDATE,
 )
-from kvorum.commands.tools.ctl.connection import Connection, check_words
-from kvorum.commands.tools.ctl.keys import hexadecimal, is_serializable
+from kvorum.commands.tools.ctl.connection import Connection, require_args
+from kvorum.commands.tools.ctl.keys import is_serializable, parse_hex_int
 from kvorum.commands.tools.ctl.show import (
-    FORMATS,
-    UNNAMED,
-    check_format,
-    plain,
-    show,
-    show_rows,
-    write_json,
+    ALL_FORMATS,
+    BASIC_FORMATS,
+    check_output_format,
+    print_json,
+    print_response,
+    print_rows,
+    to_go_json_dict,
 )
-from kvorum.commands.tools.errors import BAD_ARGUMENTS, Failure
+from kvorum.commands.tools.errors import EXIT_BAD_ARGS, CommandError
 from kvorum.commands.tools.options import Invocation
 from kvorum.common.net.urls import parse_url
 from kvorum.common.pb import etcdserverpb as pb
 
-_HEAD = ["ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner"]
-_IDS = frozenset({"ID", "cluster_id", "member_id"})
+_TABLE_HEADERS = ["ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner"]
+_ID_FIELDS = frozenset({"ID", "cluster_id", "member_id"})
 
 
-def show_all(call: Invocation) -> int:
-    name = check_format(call, FORMATS)
-    alone = is_serializable(call)
-    request = pb.MemberListRequest(linearizable=not alone)
-    answer = Connection(call).ask(MEMBER_LIST, request, alone=alone)
-    if name in ("simple", "table"):
-        show_rows(call, _HEAD, list(map(_row, answer.members)))
+def run_member_list(invocation: Invocation) -> int:
+    output_format = check_output_format(invocation, ALL_FORMATS)
+    serializable = is_serializable(invocation)
+    request = pb.MemberListRequest(linearizable=not serializable)
+    response = Connection(invocation).request(MEMBER_LIST, request, allow_no_leader=serializable)
+    if output_format in ("simple", "table"):
+        print_rows(invocation, _TABLE_HEADERS, list(map(_make_member_row, response.members)))
         return 0
-    return _show(call, answer, "")
+    return _print_member_response(invocation, response, "")
 
 
-def _row(member: pb.Member) -> list[str]:
+def _make_member_row(member: pb.Member) -> list[str]:
     return [
         f"{member.ID:x}",
         "started" if member.name else "unstarted",
@@ -53,24 +53,24 @@ def _row(member: pb.Member) -> list[str]:
     ]
 
 
-def add(call: Invocation) -> int:
-    [name] = check_words(call, 1, 1, "member name not provided")
-    check_format(call, UNNAMED)
-    urls = _peer_urls(call)
-    request = pb.MemberAddRequest(peerURLs=urls, isLearner=call["learner"])
-    answer = Connection(call).ask(MEMBER_ADD, request)
-    made = answer.member.ID
+def run_member_add(invocation: Invocation) -> int:
+    [name] = require_args(invocation, 1, 1, "member name not provided")
+    check_output_format(invocation, BASIC_FORMATS)
+    urls = _parse_peer_urls(invocation)
+    request = pb.MemberAddRequest(peerURLs=urls, isLearner=invocation["learner"])
+    response = Connection(invocation).request(MEMBER_ADD, request)
+    new_id = response.member.ID
     cluster = ",".join(
-        f"{name if made == member.ID else member.name}={url}"
-        for member in answer.members
+        f"{name if new_id == member.ID else member.name}={url}"
+        for member in response.members
         for url in member.peerURLs
     )
-    kind = "added as learner" if call["learner"] else "added"
-    return _show(
-        call,
-        answer,
+    kind = "added as learner" if invocation["learner"] else "added"
+    return _print_member_response(
+        invocation,
+        response,
         # As in etcdctl, ids are padded to 16 places.
-        f"Member {made:16x} {kind} to cluster {answer.header.cluster_id:16x}\n\n"
+        f"Member {new_id:16x} {kind} to cluster {response.header.cluster_id:16x}\n\n"
         f'ETCD_NAME="{name}"\n'
         f'ETCD_INITIAL_CLUSTER="{cluster}"\n'
         f'ETCD_INITIAL_ADVERTISE_PEER_URLS="{",".join(urls)}"\n'
@@ -78,61 +78,68 @@ def add(call: Invocation) -> int:
     )
 
 
-def _peer_urls(call: Invocation) -> list[str]:
-    urls: list[str] = call["peer-urls"].split(",") if call["peer-urls"] else []
+def _parse_peer_urls(invocation: Invocation) -> list[str]:
+    urls: list[str] = invocation["peer-urls"].split(",") if invocation["peer-urls"] else []
     if not urls:
-        raise Failure("member peer urls not provided", BAD_ARGUMENTS)
+        raise CommandError("member peer urls not provided", EXIT_BAD_ARGS)
     try:
         return [str(parse_url(url)) for url in urls]
     except ValueError as error:
-        raise Failure(str(error)) from None
+        raise CommandError(str(error)) from None
 
 
-def remove(call: Invocation) -> int:
-    member = _member(call)
-    answer = Connection(call).ask(MEMBER_REMOVE, pb.MemberRemoveRequest(ID=member))
-    return _done(call, answer, member, "removed from")
+def run_member_remove(invocation: Invocation) -> int:
+    member = _parse_member_id(invocation)
+    response = Connection(invocation).request(MEMBER_REMOVE, pb.MemberRemoveRequest(ID=member))
+    return _print_member_change(invocation, response, member, "removed from")
 
 
-def update(call: Invocation) -> int:
-    member = _member(call)
-    request = pb.MemberUpdateRequest(ID=member, peerURLs=_peer_urls(call))
-    answer = Connection(call).ask(MEMBER_UPDATE, request)
-    return _done(call, answer, member, "updated in")
+def run_member_update(invocation: Invocation) -> int:
+    member = _parse_member_id(invocation)
+    request = pb.MemberUpdateRequest(ID=member, peerURLs=_parse_peer_urls(invocation))
+    response = Connection(invocation).request(MEMBER_UPDATE, request)
+    return _print_member_change(invocation, response, member, "updated in")
 
 
-def promote(call: Invocation) -> int:
-    member = _member(call)
-    answer = Connection(call).ask(MEMBER_PROMOTE, pb.MemberPromoteRequest(ID=member))
-    return _done(call, answer, member, "promoted in")
+def run_member_promote(invocation: Invocation) -> int:
+    member = _parse_member_id(invocation)
+    response = Connection(invocation).request(MEMBER_PROMOTE, pb.MemberPromoteRequest(ID=member))
+    return _print_member_change(invocation, response, member, "promoted in")
 
 
-def _member(call: Invocation) -> int:
-    [word] = check_words(call, 1, 1, "member ID is not provided")
-    check_format(call, UNNAMED)
+def _parse_member_id(invocation: Invocation) -> int:
+    [arg] = require_args(invocation, 1, 1, "member ID is not provided")
+    check_output_format(invocation, BASIC_FORMATS)
     try:
-        return hexadecimal(word, "ParseUint", 64)
+        return parse_hex_int(arg, "ParseUint", 64)
     except ValueError as error:
-        raise Failure(f"bad member ID arg ({error}), expecting ID in Hex", BAD_ARGUMENTS) from None
+        raise CommandError(
+            f"bad member ID arg ({error}), expecting ID in Hex", EXIT_BAD_ARGS
+        ) from None
 
 
-def _done(call: Invocation, answer: Any, member: int, what: str) -> int:
-    return _show(
-        call, answer, f"Member {member:16x} {what} cluster {answer.header.cluster_id:16x}\n"
+def _print_member_change(invocation: Invocation, response: Any, member: int, action: str) -> int:
+    return _print_member_response(
+        invocation,
+        response,
+        f"Member {member:16x} {action} cluster {response.header.cluster_id:16x}\n",
     )
 
 
-def _show(call: Invocation, answer: Any, simple: str) -> int:
+def _print_member_response(invocation: Invocation, response: Any, simple: str) -> int:
     """Print a response about members. With --hex, IDs are hexadecimal in JSON, too."""
-    if call["write-out"] == "json" and call["hex"]:
-        write_json(_with_hex(plain(answer)))
+    if invocation["write-out"] == "json" and invocation["hex"]:
+        print_json(_convert_ids_to_hex(to_go_json_dict(response)))
         return 0
-    return show(call, answer, lambda: simple)
+    return print_response(invocation, response, lambda: simple)
 
 
-def _with_hex(value: Any) -> Any:
+def _convert_ids_to_hex(value: Any) -> Any:
     if isinstance(value, list):
-        return [_with_hex(one) for one in value]
+        return [_convert_ids_to_hex(item) for item in value]
     if not isinstance(value, dict):
         return value
-    return {name: f"{part:x}" if name in _IDS else _with_hex(part) for name, part in value.items()}
+    return {
+        name: f"{part:x}" if name in _ID_FIELDS else _convert_ids_to_hex(part)
+        for name, part in value.items()
+    }

@@ -11,68 +11,70 @@ from kvorum.commands.tools.ctl.connection import TlsFlags
 from kvorum.commands.tools.options import Invocation
 from kvorum.common.net.urls import URL
 
-_SECONDS: Final = 5.0
-_SAMPLE: Final = re.compile(r"^([a-zA-Z_:][\w:]*)(\{.*\})? (\S+)", re.MULTILINE)
-_BOUND: Final = re.compile(r'le="([^"]+)"')
+_TIMEOUT_SECONDS: Final = 5.0
+_SAMPLE_PATTERN: Final = re.compile(r"^([a-zA-Z_:][\w:]*)(\{.*\})? (\S+)", re.MULTILINE)
+_BUCKET_BOUND_PATTERN: Final = re.compile(r'le="([^"]+)"')
 
 
-class Metrics:
+class ScrapedMetrics:
     def __init__(self, text: str) -> None:
         self._samples = [
-            (name, labels, float(value)) for name, labels, value in _SAMPLE.findall(text)
+            (name, labels, float(value)) for name, labels, value in _SAMPLE_PATTERN.findall(text)
         ]
 
-    def total(self, name: str, *, label: str = "") -> float:
+    def sum_samples(self, name: str, *, label: str = "") -> float:
         """Return the sum of a metric's samples: all, or only those with a label such as
         ``a="b"``."""
         return sum(
-            value for found, labels, value in self._samples if found == name and label in labels
+            value for metric, labels, value in self._samples if metric == name and label in labels
         )
 
-    def buckets(self, name: str) -> list[tuple[float, float]]:
+    def get_buckets(self, name: str) -> list[tuple[float, float]]:
         """Return the upper bounds of a histogram's buckets with their cumulative counts."""
         return [
             (float(bound.replace("+Inf", "inf")), value)
-            for found, labels, value in self._samples
-            if found == f"{name}_bucket"
-            for bound in _BOUND.findall(labels)
+            for metric, labels, value in self._samples
+            if metric == f"{name}_bucket"
+            for bound in _BUCKET_BOUND_PATTERN.findall(labels)
         ]
 
     @property
-    def is_ours(self) -> bool:
+    def is_kvorum(self) -> bool:
         """Whether the member runs Kvorum."""
         return any(name.startswith("kvorum_") for name, _, _ in self._samples)
 
 
-def quantile(before: Metrics, now: Metrics, name: str, share: float) -> float | None:
+def compute_histogram_quantile(
+    before: ScrapedMetrics, after: ScrapedMetrics, name: str, quantile: float
+) -> float | None:
     """Return a quantile of a histogram's observations between two samples; None if there were
     none."""
-    earlier = dict(before.buckets(name))
-    grown = [(bound, count - earlier.get(bound, 0.0)) for bound, count in now.buckets(name)]
-    wanted = share * grown[-1][1] if grown else 0.0
-    if wanted <= 0:
+    earlier = dict(before.get_buckets(name))
+    deltas = [(bound, count - earlier.get(bound, 0.0)) for bound, count in after.get_buckets(name)]
+    rank = quantile * deltas[-1][1] if deltas else 0.0
+    if rank <= 0:
         return None
     # The last bucket has no upper bound, so the result is at least the previous bound.
     lower = below = 0.0
-    for bound, count in grown[:-1]:
-        if count >= wanted:
-            return lower + (bound - lower) * (wanted - below) / (count - below)
+    for bound, count in deltas[:-1]:
+        if count >= rank:
+            return lower + (bound - lower) * (rank - below) / (count - below)
         lower, below = bound, count
     return lower
 
 
-def read_metrics(call: Invocation, url: URL) -> Metrics:
+def scrape_metrics(invocation: Invocation, url: URL) -> ScrapedMetrics:
     """Fetch the metrics of the member at ``url``. Blocks. Raises Unavailable."""
     if url.is_unix:
         raise Unavailable("cannot read metrics from a unix socket")
     connection: HTTPConnection
     if url.is_tls:
-        context = TlsFlags.read(call).credentials().context
+        context = TlsFlags.from_invocation(invocation).load_credentials().context
         # The context offers HTTP/2, which http.client does not support.
         context.set_alpn_protocols(["http/1.1"])
-        connection = HTTPSConnection(url.host, url.port, timeout=_SECONDS, context=context)
+        connection = HTTPSConnection(url.host, url.port, timeout=_TIMEOUT_SECONDS, context=context)
     else:
-        connection = HTTPConnection(url.host, url.port, timeout=_SECONDS)
+        connection = HTTPConnection(url.host, url.port, timeout=_TIMEOUT_SECONDS)
     try:
         connection.request("GET", "/metrics")
         reply = connection.getresponse()
@@ -83,4 +85,4 @@ def read_metrics(call: Invocation, url: URL) -> Metrics:
         connection.close()
     if reply.status != 200:
         raise Unavailable(f"cannot read metrics from {url}: HTTP status {reply.status}")
-    return Metrics(text)
+    return ScrapedMetrics(text)

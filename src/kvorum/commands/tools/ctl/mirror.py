@@ -7,37 +7,44 @@ import sys
 from collections.abc import Iterable
 from typing import Final
 
-from kvorum.client.aio.changes import Changes
-from kvorum.client.aio.lasting import persist
-from kvorum.client.data import Change, Entry
-from kvorum.client.methods import SAFE_TXN
-from kvorum.client.plans.changes import PROGRESS
-from kvorum.client.plans.keys import Pages
-from kvorum.client.spaces import Span, encode
-from kvorum.commands.tools.ctl.batches import batches
-from kvorum.commands.tools.ctl.connection import TlsFlags, check_words, make_settings, raw
-from kvorum.commands.tools.ctl.streams import ClusterConnections, run
-from kvorum.commands.tools.errors import BAD_ARGUMENTS, Failure
+from kvorum.client.aio.changes import WatchStream
+from kvorum.client.aio.lasting import run_plan_with_retries
+from kvorum.client.data import Entry, WatchEvent
+from kvorum.client.methods import IDEMPOTENT_TXN
+from kvorum.client.plans.changes import PROGRESS_MARKER
+from kvorum.client.plans.keys import RangePaginator
+from kvorum.client.spaces import RequestRange, key_to_bytes
+from kvorum.commands.tools.ctl.batches import batch_into_txns
+from kvorum.commands.tools.ctl.connection import (
+    TlsFlags,
+    encode_arg,
+    make_client_settings,
+    require_args,
+)
+from kvorum.commands.tools.ctl.streams import ClusterConnections, run_with_connections
+from kvorum.commands.tools.errors import EXIT_BAD_ARGS, CommandError
 from kvorum.commands.tools.options import Invocation
-from kvorum.commands.tools.progress import Bar
-from kvorum.common.keyranges import end_of
+from kvorum.commands.tools.progress import ProgressBar
+from kvorum.common.keyranges import get_prefix_range_end
 from kvorum.common.pb import etcdserverpb as pb
 
-_REPORT_SECONDS: Final = 30.0
+_REPORT_INTERVAL_SECONDS: Final = 30.0
 
 
-def make_mirror(call: Invocation) -> int:
-    [name] = check_words(call, 1, 1, "make-mirror takes one destination argument")
-    if call["dest-prefix"] and call["no-dest-prefix"]:
-        raise Failure(
+def run_make_mirror(invocation: Invocation) -> int:
+    [endpoint] = require_args(invocation, 1, 1, "make-mirror takes one destination argument")
+    if invocation["dest-prefix"] and invocation["no-dest-prefix"]:
+        raise CommandError(
             "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
-            BAD_ARGUMENTS,
+            EXIT_BAD_ARGS,
         )
-    settings = make_settings(call, [name], TlsFlags.read(call, "dest-"), "dest-")
+    settings = make_client_settings(
+        invocation, [endpoint], TlsFlags.from_invocation(invocation, "dest-"), "dest-"
+    )
 
-    async def work(source: ClusterConnections) -> int:
+    async def mirror_keys(source: ClusterConnections) -> int:
         destination = ClusterConnections(settings)
-        mirror = Mirror(call, source, destination)
+        mirror = ClusterMirror(invocation, source, destination)
         try:
             await mirror.run()
         finally:
@@ -45,77 +52,89 @@ def make_mirror(call: Invocation) -> int:
             await destination.transport.close()
         return 0
 
-    return run(call, work)
+    return run_with_connections(invocation, mirror_keys)
 
 
-class Mirror:
+class ClusterMirror:
     def __init__(
-        self, call: Invocation, source: ClusterConnections, destination: ClusterConnections
+        self, invocation: Invocation, source: ClusterConnections, destination: ClusterConnections
     ) -> None:
-        self.bar = Bar("keys copied", "")
+        self.bar = ProgressBar("keys copied", "")
         self._source = source
         self._destination = destination
-        self._prefix = raw(call["prefix"])
-        other = raw(call["dest-prefix"])
-        self._other_prefix = other if other or call["no-dest-prefix"] else self._prefix
-        self._start: int = call["rev"]
-        self._most: int = call["max-txn-ops"] or 1
+        self._prefix = encode_arg(invocation["prefix"])
+        dest_prefix = encode_arg(invocation["dest-prefix"])
+        self._dest_prefix = (
+            dest_prefix if dest_prefix or invocation["no-dest-prefix"] else self._prefix
+        )
+        self._start_revision: int = invocation["rev"]
+        self._max_txn_ops: int = invocation["max-txn-ops"] or 1
 
     async def run(self) -> None:
         """Copy all keys, then repeat each change. This only returns by raising an error."""
-        span = self._prefix or b"\0", end_of(self._prefix)
-        after = self._start - 1 if self._start > 0 else await self._copy(span)
-        changes = Changes(self._source.transport, self._source.view, span, after=after)
-        reporting = asyncio.ensure_future(self._report())
+        key_range = self._prefix or b"\0", get_prefix_range_end(self._prefix)
+        after = (
+            self._start_revision - 1
+            if self._start_revision > 0
+            else await self._copy_existing_keys(key_range)
+        )
+        watch = WatchStream(self._source.transport, self._source.view, key_range, after=after)
+        report_task = asyncio.ensure_future(self._report_progress())
         try:
             while True:
-                batch = [change for change, _ in await changes.read() if change is not PROGRESS]
-                await self._repeat(batch)
+                batch = [
+                    change for change, _ in await watch.read() if change is not PROGRESS_MARKER
+                ]
+                await self._replay_changes(batch)
         finally:
-            reporting.cancel()
+            report_task.cancel()
 
-    async def _copy(self, span: Span) -> int:
+    async def _copy_existing_keys(self, key_range: RequestRange) -> int:
         """Copy all keys as of one revision, and return that revision."""
-        pages = Pages(self._source.view, span, revision=None, limit=None, reverse=False)
+        pages = RangePaginator(
+            self._source.view, key_range, revision=None, limit=None, reverse=False
+        )
         while not pages.is_done:
-            entries = await self._source.transport.run(pages.next())
-            await self._write([[self._put(entry)] for entry in entries])
+            entries = await self._source.transport.run(pages.fetch_page())
+            await self._write_batches([[self._make_put_op(entry)] for entry in entries])
         return pages.revision
 
-    async def _repeat(self, changes: list[Change]) -> None:
+    async def _replay_changes(self, changes: list[WatchEvent]) -> None:
         """Repeat changes. Changes from one transaction are repeated in one transaction."""
         revisions: dict[int, list[pb.RequestOp]] = {}
         for change in changes:
-            step = (
-                self._put(change.entry)
+            op = (
+                self._make_put_op(change.entry)
                 if change.entry is not None
                 else pb.RequestOp(
-                    request_delete_range=pb.DeleteRangeRequest(key=self._key(change.key))
+                    request_delete_range=pb.DeleteRangeRequest(key=self._to_dest_key(change.key))
                 )
             )
-            revisions.setdefault(change.revision, []).append(step)
-        await self._write(revisions.values())
+            revisions.setdefault(change.revision, []).append(op)
+        await self._write_batches(revisions.values())
 
-    def _put(self, entry: Entry) -> pb.RequestOp:
-        return pb.RequestOp(request_put=pb.PutRequest(key=self._key(entry.key), value=entry.value))
+    def _make_put_op(self, entry: Entry) -> pb.RequestOp:
+        return pb.RequestOp(
+            request_put=pb.PutRequest(key=self._to_dest_key(entry.key), value=entry.value)
+        )
 
-    def _key(self, key: str) -> bytes:
-        return self._other_prefix + encode(key)[len(self._prefix) :]
+    def _to_dest_key(self, key: str) -> bytes:
+        return self._dest_prefix + key_to_bytes(key)[len(self._prefix) :]
 
-    async def _write(self, groups: Iterable[list[pb.RequestOp]]) -> None:
-        for steps in batches(groups, self._most):
-            request = pb.TxnRequest(success=steps)
+    async def _write_batches(self, groups: Iterable[list[pb.RequestOp]]) -> None:
+        for ops in batch_into_txns(groups, self._max_txn_ops):
+            request = pb.TxnRequest(success=ops)
             # Retry until the server responds, because writing the same values twice is harmless.
-            await persist(
+            await run_plan_with_retries(
                 self._destination.transport,
-                lambda request=request: self._destination.view.ask(SAFE_TXN, request),
+                lambda request=request: self._destination.view.call(IDEMPOTENT_TXN, request),
                 "the mirror",
             )
-            self.bar.move(len(steps))
+            self.bar.advance(len(ops))
 
-    async def _report(self) -> None:
+    async def _report_progress(self) -> None:
         while True:
-            await asyncio.sleep(_REPORT_SECONDS)
+            await asyncio.sleep(_REPORT_INTERVAL_SECONDS)
             # Like etcdctl, print the number of keys so far.
             sys.stdout.write(f"{self.bar.done}\n")
             sys.stdout.flush()

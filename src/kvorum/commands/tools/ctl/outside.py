@@ -10,62 +10,74 @@ from typing import Final
 from kvorum.client.errors import Error
 from kvorum.client.methods import MEMBER_LIST, RANGE
 from kvorum.client.session import Endpoint
-from kvorum.commands.tools.ctl.connection import TlsFlags, endpoint_url
-from kvorum.commands.tools.ctl.insights import silence_of
-from kvorum.commands.tools.ctl.metrics import quantile
-from kvorum.commands.tools.ctl.streams import ClusterConnections, run
-from kvorum.commands.tools.ctl.top import ALARM, FSYNC, Look, Members
+from kvorum.commands.tools.ctl.connection import TlsFlags, parse_endpoint_url
+from kvorum.commands.tools.ctl.insights import describe_unreachable
+from kvorum.commands.tools.ctl.metrics import compute_histogram_quantile
+from kvorum.commands.tools.ctl.streams import ClusterConnections, run_with_connections
+from kvorum.commands.tools.ctl.top import ALARM_PATTERN, FSYNC_METRIC, MemberSample, MemberSampler
 from kvorum.commands.tools.options import Invocation
 from kvorum.common.pb import etcdserverpb as etcdpb
 from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.rules.scene import Scene, settled
+from kvorum.sidecar.insight.rules.scene import ClusterState, reconcile_member_reports
 
-SECONDS: Final = 1.0
+SAMPLE_INTERVAL_SECONDS: Final = 1.0
 """The time between two samples, from which rates and latencies are computed. It is also the
 timeout for each member."""
 
 
-def seen_from_outside(call: Invocation) -> Scene:
+def probe_cluster_state(invocation: Invocation) -> ClusterState:
     """Return reports on all members, based on two samples. Raises the client's errors if no server
     lists the members."""
 
-    async def look(link: ClusterConnections) -> tuple[Members, set[str]]:
+    async def sample_members(connections: ClusterConnections) -> tuple[MemberSampler, set[str]]:
         # This includes the login, which may take longer than the requests below.
-        await link.transport.run(link.view.ask(MEMBER_LIST, etcdpb.MemberListRequest()))
-        if "command-timeout" not in call.given:
-            link.view.timeout = SECONDS
-        members = Members(call, link)
-        await asyncio.gather(members.look(), asyncio.sleep(SECONDS))
-        urls = list(members.now)
-        reads = asyncio.gather(*(_can_read(call, link, url) for url in urls))
-        await asyncio.gather(members.look(), reads)
-        return members, {url for url, works in zip(urls, reads.result(), strict=True) if works}
+        await connections.transport.run(
+            connections.view.call(MEMBER_LIST, etcdpb.MemberListRequest())
+        )
+        if "command-timeout" not in invocation.explicit_flags:
+            connections.view.timeout = SAMPLE_INTERVAL_SECONDS
+        sampler = MemberSampler(invocation, connections)
+        await asyncio.gather(sampler.sample_all(), asyncio.sleep(SAMPLE_INTERVAL_SECONDS))
+        urls = list(sampler.latest)
+        reads = asyncio.gather(
+            *(_can_read_linearizably(invocation, connections, url) for url in urls)
+        )
+        await asyncio.gather(sampler.sample_all(), reads)
+        return sampler, {
+            url for url, can_read in zip(urls, reads.result(), strict=True) if can_read
+        }
 
-    members, confirmed = run(call, look)
-    looks = [look for look in members.now.values() if isinstance(look, Look)]
-    reports = [_report(member, members) for member in members.listed]
+    sampler, confirmed = run_with_connections(invocation, sample_members)
+    samples = [sample for sample in sampler.latest.values() if isinstance(sample, MemberSample)]
+    reports = [_build_member_report(member, sampler) for member in sampler.members]
     committed = max((report.committed for report in reports), default=0)
     for report in reports:
         if not report.silence:
             report.behind = max(0, committed - report.applied)
             report.confirmed = report.client_urls[0] in confirmed
-    revision = max((look.status.header.revision for look in looks), default=0)
-    return Scene(settled(reports), round(time.time() * 1000), revision)
+    revision = max((sample.status.header.revision for sample in samples), default=0)
+    return ClusterState(reconcile_member_reports(reports), round(time.time() * 1000), revision)
 
 
-async def _can_read(call: Invocation, link: ClusterConnections, url: str) -> bool:
+async def _can_read_linearizably(
+    invocation: Invocation, connections: ClusterConnections, url: str
+) -> bool:
     """Whether a member completes a linearizable read, which a majority has to confirm."""
-    at = Endpoint(endpoint_url(url, TlsFlags.read(call)), is_given=True)
+    endpoint = Endpoint(
+        parse_endpoint_url(url, TlsFlags.from_invocation(invocation)), is_configured=True
+    )
     request = etcdpb.RangeRequest(key=b"health", count_only=True)
     try:
-        await link.transport.run(link.session.ask(RANGE, request, link.view.timeout, at=at))
+        await connections.transport.run(
+            connections.session.call(RANGE, request, connections.view.timeout, at=endpoint)
+        )
     except Error as error:
         # Members check these two after the majority has confirmed the read.
         return error.message in ("etcdserver: permission denied", "etcdserver: corrupt cluster")
     return True
 
 
-def _report(member: etcdpb.Member, members: Members) -> pb.MemberReport:
+def _build_member_report(member: etcdpb.Member, sampler: MemberSampler) -> pb.MemberReport:
     url = member.clientURLs[0] if member.clientURLs else ""
     report = pb.MemberReport(
         id=member.ID,
@@ -74,22 +86,22 @@ def _report(member: etcdpb.Member, members: Members) -> pb.MemberReport:
         learner=member.isLearner,
         release="etcd",
     )
-    look = members.now.get(url)
-    if look is None:
+    sample = sampler.latest.get(url)
+    if sample is None:
         report.silence = "it was never started"
-    elif isinstance(look, Error):
-        report.silence = silence_of(look)
+    elif isinstance(sample, Error):
+        report.silence = describe_unreachable(sample)
     else:
-        _describe(report, look)
-        if (before := members.before.get(url)) is not None:
-            _measure(report, before, look)
+        _fill_status_fields(report, sample)
+        if (before := sampler.previous.get(url)) is not None:
+            _fill_rates_and_latencies(report, before, sample)
     return report
 
 
-def _describe(report: pb.MemberReport, look: Look) -> None:
-    status, metrics = look.status, look.metrics
+def _fill_status_fields(report: pb.MemberReport, sample: MemberSample) -> None:
+    status, metrics = sample.status, sample.metrics
     report.version = status.version
-    if metrics.is_ours:
+    if metrics.is_kvorum:
         # A Kvorum member that does not support this request runs an earlier, unknown release.
         report.release = ""
     report.state = pb.MemberReport.FOLLOWER if status.leader else pb.MemberReport.CANDIDATE
@@ -101,23 +113,25 @@ def _describe(report: pb.MemberReport, look: Look) -> None:
     report.committed, report.applied = status.raftIndex, status.raftAppliedIndex
     report.db_size, report.db_size_in_use = status.dbSize, status.dbSizeInUse
     # Before etcd 3.6, only the metrics contain the quota.
-    quota = status.dbSizeQuota or int(metrics.total("etcd_server_quota_backend_bytes"))
+    quota = status.dbSizeQuota or int(metrics.sum_samples("etcd_server_quota_backend_bytes"))
     if quota > 0:
         report.quota = quota
-    report.compacted = max(0, int(metrics.total("etcd_debugging_mvcc_compact_revision")))
-    report.memory = int(metrics.total("process_resident_memory_bytes"))
-    report.started = round(metrics.total("process_start_time_seconds") * 1000)
+    report.compacted = max(0, int(metrics.sum_samples("etcd_debugging_mvcc_compact_revision")))
+    report.memory = int(metrics.sum_samples("process_resident_memory_bytes"))
+    report.started = round(metrics.sum_samples("process_start_time_seconds") * 1000)
     report.log_term, report.log_index = status.raftTerm, status.raftIndex
-    for member, alarm in ALARM.findall("\n".join(status.errors)):
+    for member, alarm in ALARM_PATTERN.findall("\n".join(status.errors)):
         report.cluster_alarms.add(member=int(member), name=alarm)
 
 
-def _measure(report: pb.MemberReport, before: Look, look: Look) -> None:
+def _fill_rates_and_latencies(
+    report: pb.MemberReport, before: MemberSample, sample: MemberSample
+) -> None:
     handled = "grpc_server_handled_total"
-    calls = look.metrics.total(handled) - before.metrics.total(handled)
-    report.calls = calls / (look.time - before.time)
+    calls = sample.metrics.sum_samples(handled) - before.metrics.sum_samples(handled)
+    report.calls = calls / (sample.time - before.time)
     # The CPU usage is omitted: etcd uses all cores, so 100% of one core is not a limit.
-    for name, share in (("sync_p50", 0.5), ("sync_p99", 0.99)):
-        found = quantile(before.metrics, look.metrics, FSYNC, share)
-        if found is not None:
-            setattr(report, name, found)
+    for name, fraction in (("sync_p50", 0.5), ("sync_p99", 0.99)):
+        latency = compute_histogram_quantile(before.metrics, sample.metrics, FSYNC_METRIC, fraction)
+        if latency is not None:
+            setattr(report, name, latency)

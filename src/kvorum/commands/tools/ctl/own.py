@@ -5,42 +5,47 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from kvorum.commands.tools.errors import BAD_ARGUMENTS, Failure
+from kvorum.commands.tools.errors import EXIT_BAD_ARGS, CommandError
 from kvorum.commands.tools.options import Invocation
-from kvorum.commands.up.home import MEMBERS, home_here, read_variables
-from kvorum.common.memberdir import DIR_VARIABLE, read_access
+from kvorum.commands.up.home import MEMBERS_VARIABLE, find_local_member_dir, read_env_file_or_empty
+from kvorum.common.memberdir import DIR_ENV_VAR, read_member_client_env
 
-_SERVERS: Final = frozenset(("discovery-srv", "endpoints"))
-_SECURITY: Final = frozenset(
+_ENDPOINT_FLAGS: Final = frozenset(("discovery-srv", "endpoints"))
+_SECURITY_FLAGS: Final = frozenset(
     ("auth-jwt-token", "cacert", "cert", "insecure-skip-tls-verify", "insecure-transport", "key")
 )
-_LOGIN: Final = frozenset(("password", "user"))
-_IDENTITY: Final = _LOGIN | {"auth-jwt-token", "cert"}
-OTHER_MEMBERS: Final = "other members"
-"""The entry of `Invocation.given` that has the other members' URLs from the file. It is not a flag.
+_LOGIN_FLAGS: Final = frozenset(("password", "user"))
+_IDENTITY_FLAGS: Final = _LOGIN_FLAGS | {"auth-jwt-token", "cert"}
+OTHER_MEMBERS_KEY: Final = "other members"
+"""The entry of `Invocation.explicit_flags` that has the other members' URLs from the file. It is not a flag.
 Only ``doctor`` uses it."""
 
 
-def add_own_member(call: Invocation, environ: Mapping[str, str]) -> None:
+def apply_local_member_defaults(invocation: Invocation, environ: Mapping[str, str]) -> None:
     """Set the remaining flags from the member's file. If a flag or a variable specifies a server,
     nothing is set, because the password in the file must not be sent to other servers. Raises
     Failure if ``KVORUM_DIR`` is set, and cannot be used."""
-    if _SERVERS.intersection(call.given):
+    if _ENDPOINT_FLAGS.intersection(invocation.explicit_flags):
         return
-    if DIR_VARIABLE in environ:
+    if DIR_ENV_VAR in environ:
         try:
-            variables = read_access(environ[DIR_VARIABLE])
+            variables = read_member_client_env(environ[DIR_ENV_VAR])
         except ValueError as error:
-            raise Failure(str(error), BAD_ARGUMENTS) from None
+            raise CommandError(str(error), EXIT_BAD_ARGS) from None
     elif "ETCDCTL_ENDPOINTS" in environ:
-        raise Failure("ETCDCTL_ENDPOINTS is set, but empty", BAD_ARGUMENTS)
-    elif _SECURITY.intersection(call.given):
+        raise CommandError("ETCDCTL_ENDPOINTS is set, but empty", EXIT_BAD_ARGS)
+    elif _SECURITY_FLAGS.intersection(invocation.explicit_flags):
         return  # as with etcdctl, these are meant for the default server
     else:
-        variables = read_variables(home_here(environ).access_file)
-    skipped = {*call.given, *(_LOGIN if _IDENTITY.intersection(call.given) else ())}
-    for flag in call.path[0].shared:
+        variables = read_env_file_or_empty(find_local_member_dir(environ).access_file)
+    skipped = {
+        *invocation.explicit_flags,
+        *(_LOGIN_FLAGS if _IDENTITY_FLAGS.intersection(invocation.explicit_flags) else ()),
+    }
+    for flag in invocation.path[0].shared_flags:
         value = variables.get(f"ETCDCTL_{flag.name.upper()}")
         if value and flag.name not in skipped:
-            call.given[flag.name] = flag.read(value)
-    call.given[OTHER_MEMBERS] = [url for url in variables.get(MEMBERS, "").split(",") if url]
+            invocation.explicit_flags[flag.name] = flag.parse_value(value)
+    invocation.explicit_flags[OTHER_MEMBERS_KEY] = [
+        url for url in variables.get(MEMBERS_VARIABLE, "").split(",") if url
+    ]

@@ -6,18 +6,18 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from kvorum.client.methods import RANGE
-from kvorum.common.keyranges import end_of
+from kvorum.common.keyranges import get_prefix_range_end
 from kvorum.common.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
     from kvorum.commands.tools.ctl.connection import Connection
 
-_KEYS: Final = 10_000
-_PAIRS: Final = 500
+_KEYS_ONLY_PAGE_SIZE: Final = 10_000
+_PAGE_SIZE: Final = 500
 """The number of keys on a page without and with their values, which may be large."""
 
 
-def read_pages(
+def iter_range_pages(
     connection: Connection, prefix: bytes, *, keys_only: bool = False, revision: int = 0
 ) -> Iterator[pb.RangeResponse]:
     """Read all keys with a prefix in pages, as of one revision. By default, this is the newest."""
@@ -25,12 +25,12 @@ def read_pages(
     while True:
         request = pb.RangeRequest(
             key=start,
-            range_end=end_of(prefix),
-            limit=_KEYS if keys_only else _PAIRS,
+            range_end=get_prefix_range_end(prefix),
+            limit=_KEYS_ONLY_PAGE_SIZE if keys_only else _PAGE_SIZE,
             revision=revision,
             keys_only=keys_only,
         )
-        page = connection.ask(RANGE, request)
+        page = connection.request(RANGE, request)
         yield page
         if not page.more:
             return

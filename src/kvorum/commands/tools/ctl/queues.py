@@ -1,4 +1,4 @@
-"""``lock`` and ``elect``. The first client holds the lock, or leads, as long as it is running."""
+"""``run_lock`` and ``run_elect``. The first client holds the lock, or leads, as long as it is running."""
 
 from __future__ import annotations
 
@@ -9,128 +9,160 @@ from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from typing import Any
 
-from kvorum.client.aio.changes import Changes
-from kvorum.client.aio.held import AsyncHeld, as_it_is
-from kvorum.client.aio.holding import Place
-from kvorum.client.aio.lasting import persist
-from kvorum.client.errors import Lost
+from kvorum.client.aio.changes import WatchStream
+from kvorum.client.aio.held import AsyncManagedResource, identity
+from kvorum.client.aio.holding import LockResource
+from kvorum.client.aio.lasting import run_plan_with_retries
+from kvorum.client.errors import LeaseLost
 from kvorum.client.lease import Lock
 from kvorum.client.methods import RANGE
-from kvorum.commands.tools.ctl.connection import check_words, raw
-from kvorum.commands.tools.ctl.show import check_format, pair_lines, show
-from kvorum.commands.tools.ctl.streams import ClusterConnections, run, run_program
-from kvorum.commands.tools.errors import BAD_ARGUMENTS, Failure
+from kvorum.commands.tools.ctl.connection import encode_arg, require_args
+from kvorum.commands.tools.ctl.show import check_output_format, format_key_values, print_response
+from kvorum.commands.tools.ctl.streams import (
+    ClusterConnections,
+    run_subprocess,
+    run_with_connections,
+)
+from kvorum.commands.tools.errors import EXIT_BAD_ARGS, CommandError
 from kvorum.commands.tools.options import Invocation
-from kvorum.common.keyranges import end_of
+from kvorum.common.keyranges import get_prefix_range_end
 from kvorum.common.pb import etcdserverpb as pb
 
-_SESSION_SECONDS = 60
+_DEFAULT_TTL_SECONDS = 60
 """The default time to live of the lease."""
 
 
-def lock(call: Invocation) -> int:
+def run_lock(invocation: Invocation) -> int:
     text = "lock takes a lock name argument and an optional command to execute"
-    name, *command = check_words(call, 1, sys.maxsize, text)
-    check_format(call)
-    ttl = call["ttl"] if call["ttl"] > 0 else _SESSION_SECONDS
-    return run(
-        call, lambda link: _until_signal(_hold(call, link, raw(name), ttl=ttl, command=command))
+    name, *command = require_args(invocation, 1, sys.maxsize, text)
+    check_output_format(invocation)
+    ttl = invocation["ttl"] if invocation["ttl"] > 0 else _DEFAULT_TTL_SECONDS
+    return run_with_connections(
+        invocation,
+        lambda connections: _run_until_signal(
+            _acquire_and_hold(invocation, connections, encode_arg(name), ttl=ttl, command=command)
+        ),
     )
 
 
-def elect(call: Invocation) -> int:
+def run_elect(invocation: Invocation) -> int:
     text = "elect takes one election name argument and an optional proposal argument"
-    name, *proposal = check_words(call, 1, 2, text)
-    if proposal and call["listen"]:
-        raise Failure("proposal given but -l is set", BAD_ARGUMENTS)
-    if not proposal and not call["listen"]:
-        raise Failure("no proposal argument but -l not set", BAD_ARGUMENTS)
-    check_format(call)
-    if call["listen"]:
-        return run(call, lambda link: _until_signal(_observe(call, link, raw(name))))
-    value = raw(proposal[0])
-    return run(call, lambda link: _until_signal(_hold(call, link, raw(name), value)))
+    name, *proposal = require_args(invocation, 1, 2, text)
+    if proposal and invocation["listen"]:
+        raise CommandError("proposal given but -l is set", EXIT_BAD_ARGS)
+    if not proposal and not invocation["listen"]:
+        raise CommandError("no proposal argument but -l not set", EXIT_BAD_ARGS)
+    check_output_format(invocation)
+    if invocation["listen"]:
+        return run_with_connections(
+            invocation,
+            lambda connections: _run_until_signal(
+                _observe_election(invocation, connections, encode_arg(name))
+            ),
+        )
+    value = encode_arg(proposal[0])
+    return run_with_connections(
+        invocation,
+        lambda connections: _run_until_signal(
+            _acquire_and_hold(invocation, connections, encode_arg(name), value)
+        ),
+    )
 
 
-async def _hold(
-    call: Invocation,
-    link: ClusterConnections,
+async def _acquire_and_hold(
+    invocation: Invocation,
+    connections: ClusterConnections,
     name: bytes,
     value: bytes = b"",
     *,
-    ttl: int = _SESSION_SECONDS,
+    ttl: int = _DEFAULT_TTL_SECONDS,
     command: Sequence[str] = (),
 ) -> int:
     """Wait for the lock or the leadership, and hold it while a command runs, or until a signal
     stops this program. Raises Failure if the lease is lost before then. Also raises it if a signal
     interrupts the wait, so that a script does not assume that it has the lock."""
-    place = Place(link.transport, link.view, name, value, ttl=ttl)
+    resource = LockResource(connections.transport, connections.view, name, value, ttl=ttl)
     is_waiting = True
     try:
-        async with AsyncHeld(link.transport, lambda _: place, as_it_is) as found:
+        async with AsyncManagedResource(
+            connections.transport, lambda _: resource, identity
+        ) as lock:
             is_waiting = False
             if command:
-                return await _run(command, found)
-            request = pb.RangeRequest(key=found.raw_key)
-            _show(call, await link.transport.run(link.view.ask(RANGE, request)))
+                return await _run_command_under_lock(command, lock)
+            request = pb.RangeRequest(key=lock.raw_key)
+            _print_key_values(
+                invocation, await connections.transport.run(connections.view.call(RANGE, request))
+            )
             await asyncio.Event().wait()
             return 0
     except asyncio.CancelledError:
         if is_waiting:
-            raise Failure("context canceled") from None
+            raise CommandError("context canceled") from None
         raise
-    except Lost as error:
-        raise Failure(f"{error}. Another client may hold it now") from None
+    except LeaseLost as error:
+        raise CommandError(f"{error}. Another client may hold it now") from None
 
 
-async def _until_signal(work: Awaitable[int]) -> int:
+async def _run_until_signal(work: Awaitable[int]) -> int:
     """Cancel the work on SIGINT and SIGTERM, so that a lock is released."""
     task = asyncio.ensure_future(work)
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, task.cancel)
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(signum, task.cancel)
     with suppress(asyncio.CancelledError):
         return await task
     return 0
 
 
-def _show(call: Invocation, answer: Any) -> None:
-    show(call, answer, lambda: pair_lines(answer.kvs, is_hex=call["hex"]))
+def _print_key_values(invocation: Invocation, response: Any) -> None:
+    print_response(
+        invocation, response, lambda: format_key_values(response.kvs, is_hex=invocation["hex"])
+    )
     sys.stdout.flush()
 
 
-async def _run(command: Sequence[str], found: Lock) -> int:
+async def _run_command_under_lock(command: Sequence[str], lock: Lock) -> int:
     """Run a command while the lock is held. The command is stopped if the lock is lost, or if this
     program is stopped."""
-    environ = {"ETCD_LOCK_KEY": found.key, "ETCD_LOCK_REV": str(found.token)}
-    code = await run_program(command, environ)
+    environ = {"ETCD_LOCK_KEY": lock.key, "ETCD_LOCK_REV": str(lock.token)}
+    code = await run_subprocess(command, environ)
     if code:
         # If a signal has stopped the command, the code is negative; shells add 128 to the signal.
-        raise Failure(f"exit status {code}", code if code > 0 else 128 - code)
+        raise CommandError(f"exit status {code}", code if code > 0 else 128 - code)
     return 0
 
 
-async def _observe(call: Invocation, link: ClusterConnections, name: bytes) -> int:
+async def _observe_election(
+    invocation: Invocation, connections: ClusterConnections, name: bytes
+) -> int:
     """Print the current leader, and then each new one."""
-    below = name + b"/"
+    prefix = name + b"/"
     request = pb.RangeRequest(
-        key=below,
-        range_end=end_of(below),
+        key=prefix,
+        range_end=get_prefix_range_end(prefix),
         sort_order=pb.RangeRequest.ASCEND,
         sort_target=pb.RangeRequest.CREATE,
         limit=1,
     )
-    told = 0
+    printed_revision = 0
     while True:
-        answer = await persist(link.transport, lambda: link.view.ask(RANGE, request), "an election")
-        if answer.kvs and answer.kvs[0].mod_revision != told:
-            told = answer.kvs[0].mod_revision
-            _show(call, pb.RangeResponse(header=answer.header, kvs=answer.kvs))
-        changes = Changes(
-            link.transport, link.view, (below, end_of(below)), after=answer.header.revision
+        response = await run_plan_with_retries(
+            connections.transport, lambda: connections.view.call(RANGE, request), "an election"
+        )
+        if response.kvs and response.kvs[0].mod_revision != printed_revision:
+            printed_revision = response.kvs[0].mod_revision
+            _print_key_values(
+                invocation, pb.RangeResponse(header=response.header, kvs=response.kvs)
+            )
+        watch = WatchStream(
+            connections.transport,
+            connections.view,
+            (prefix, get_prefix_range_end(prefix)),
+            after=response.header.revision,
         )
         try:
             # After any change, there may be a new leader. The next read shows it.
-            await changes.read()
+            await watch.read()
         finally:
-            changes.stop()
+            watch.cancel_call()

@@ -12,105 +12,122 @@ from kvorum.client.methods import (
     ROLE_LIST,
     ROLE_REVOKE,
 )
-from kvorum.commands.tools.ctl.connection import Connection, carry_out, check_words, raw
-from kvorum.commands.tools.ctl.show import check_format, show
-from kvorum.commands.tools.errors import BAD_ARGUMENTS, Failure
+from kvorum.commands.tools.ctl.connection import (
+    Connection,
+    encode_arg,
+    require_args,
+    send_and_print,
+)
+from kvorum.commands.tools.ctl.show import check_output_format, print_response
+from kvorum.commands.tools.errors import EXIT_BAD_ARGS, CommandError
 from kvorum.commands.tools.options import Invocation
-from kvorum.commands.tools.output import as_text
-from kvorum.common.keyranges import end_of
+from kvorum.commands.tools.output import decode_lossless
+from kvorum.common.keyranges import get_prefix_range_end
 from kvorum.common.pb import authpb
 from kvorum.common.pb import etcdserverpb as pb
 
-_ALL: Final = b"\0"
-_KINDS: Final = {"READ": 0, "WRITE": 1, "READWRITE": 2}
+_ZERO_KEY: Final = b"\0"
+_PERMISSION_TYPES: Final = {"READ": 0, "WRITE": 1, "READWRITE": 2}
 
 
-def add(call: Invocation) -> int:
-    [role] = check_words(call, 1, 1, "role add command requires role name as its argument")
-    return carry_out(call, ROLE_ADD, pb.AuthRoleAddRequest(name=role), f"Role {role} created\n")
-
-
-def delete(call: Invocation) -> int:
-    [role] = check_words(call, 1, 1, "role delete command requires role name as its argument")
-    return carry_out(
-        call, ROLE_DELETE, pb.AuthRoleDeleteRequest(role=role), f"Role {role} deleted\n"
+def run_role_add(invocation: Invocation) -> int:
+    [role] = require_args(invocation, 1, 1, "role add command requires role name as its argument")
+    return send_and_print(
+        invocation, ROLE_ADD, pb.AuthRoleAddRequest(name=role), f"Role {role} created\n"
     )
 
 
-def get(call: Invocation) -> int:
-    [role] = check_words(call, 1, 1, "role get command requires role name as its argument")
-    check_format(call)
-    answer = Connection(call).ask(ROLE_GET, pb.AuthRoleGetRequest(role=role))
-    return show(call, answer, lambda: role_lines(role, answer))
+def run_role_delete(invocation: Invocation) -> int:
+    [role] = require_args(
+        invocation, 1, 1, "role delete command requires role name as its argument"
+    )
+    return send_and_print(
+        invocation, ROLE_DELETE, pb.AuthRoleDeleteRequest(role=role), f"Role {role} deleted\n"
+    )
 
 
-def show_all(call: Invocation) -> int:
-    check_words(call, 0, 0, "role list command requires no arguments")
-    check_format(call)
-    answer = Connection(call).ask(ROLE_LIST, pb.AuthRoleListRequest())
-    return show(call, answer, lambda: "".join(f"{role}\n" for role in answer.roles))
+def run_role_get(invocation: Invocation) -> int:
+    [role] = require_args(invocation, 1, 1, "role get command requires role name as its argument")
+    check_output_format(invocation)
+    response = Connection(invocation).request(ROLE_GET, pb.AuthRoleGetRequest(role=role))
+    return print_response(invocation, response, lambda: format_role(role, response))
 
 
-def grant(call: Invocation) -> int:
+def run_role_list(invocation: Invocation) -> int:
+    require_args(invocation, 0, 0, "role list command requires no arguments")
+    check_output_format(invocation)
+    response = Connection(invocation).request(ROLE_LIST, pb.AuthRoleListRequest())
+    return print_response(
+        invocation, response, lambda: "".join(f"{role}\n" for role in response.roles)
+    )
+
+
+def run_role_grant_permission(invocation: Invocation) -> int:
     text = (
         "role grant command requires role name, permission type, and key [endkey] as its argument"
     )
-    role, kind, *keys = check_words(call, 3, 4, text)
-    if kind.upper() not in _KINDS:
-        raise Failure(f"invalid permission type: {kind}", BAD_ARGUMENTS)
-    key, end = _span(call, keys)
+    role, kind, *keys = require_args(invocation, 3, 4, text)
+    if kind.upper() not in _PERMISSION_TYPES:
+        raise CommandError(f"invalid permission type: {kind}", EXIT_BAD_ARGS)
+    key, end = _parse_permission_range(invocation, keys)
     # Keys cannot be empty, so the first possible key is a zero byte.
-    permission = authpb.Permission(key=key or _ALL, range_end=end)
-    permission.permType = _KINDS[kind.upper()]  # type: ignore[assignment]
+    permission = authpb.Permission(key=key or _ZERO_KEY, range_end=end)
+    permission.permType = _PERMISSION_TYPES[kind.upper()]  # type: ignore[assignment]
     request = pb.AuthRoleGrantPermissionRequest(name=role, perm=permission)
-    return carry_out(call, ROLE_GRANT, request, f"Role {role} updated\n")
+    return send_and_print(invocation, ROLE_GRANT, request, f"Role {role} updated\n")
 
 
-def revoke(call: Invocation) -> int:
+def run_role_revoke_permission(invocation: Invocation) -> int:
     text = "role revoke-permission command requires role name and key [endkey] as its argument"
-    role, *keys = check_words(call, 2, 3, text)
-    check_format(call)
-    key, end = _span(call, keys)
-    request = pb.AuthRoleRevokePermissionRequest(role=role, key=key or _ALL, range_end=end)
-    answer = Connection(call).ask(ROLE_REVOKE, request)
-    what = f"range {_range_text(key, end)}" if end else f"key {as_text(key)}"
-    return show(call, answer, lambda: f"Permission of {what} is revoked from role {role}\n")
+    role, *keys = require_args(invocation, 2, 3, text)
+    check_output_format(invocation)
+    key, end = _parse_permission_range(invocation, keys)
+    request = pb.AuthRoleRevokePermissionRequest(role=role, key=key or _ZERO_KEY, range_end=end)
+    response = Connection(invocation).request(ROLE_REVOKE, request)
+    target = f"range {_format_key_range(key, end)}" if end else f"key {decode_lossless(key)}"
+    return print_response(
+        invocation, response, lambda: f"Permission of {target} is revoked from role {role}\n"
+    )
 
 
-def _span(call: Invocation, keys: list[str]) -> tuple[bytes, bytes]:
-    prefix, from_key = call["prefix"], call["from-key"]
+def _parse_permission_range(invocation: Invocation, keys: list[str]) -> tuple[bytes, bytes]:
+    prefix, from_key = invocation["prefix"], invocation["from-key"]
     if prefix and from_key:
-        raise Failure("--from-key and --prefix flags are mutually exclusive", BAD_ARGUMENTS)
+        raise CommandError("--from-key and --prefix flags are mutually exclusive", EXIT_BAD_ARGS)
     if len(keys) > 1 and (prefix or from_key):
         flag = "--prefix" if prefix else "--from-key"
-        raise Failure(f"unexpected endkey argument with {flag} flag", BAD_ARGUMENTS)
-    key = raw(keys[0])
+        raise CommandError(f"unexpected endkey argument with {flag} flag", EXIT_BAD_ARGS)
+    key = encode_arg(keys[0])
     if prefix:
-        return key, end_of(key)
-    return key, _ALL if from_key else raw(keys[1]) if len(keys) > 1 else b""
+        return key, get_prefix_range_end(key)
+    return key, _ZERO_KEY if from_key else encode_arg(keys[1]) if len(keys) > 1 else b""
 
 
-def _range_text(key: bytes, end: bytes) -> str:
-    if end == _ALL:
-        return f"[{as_text(key)}, <open ended>"
-    return f"[{as_text(key)}, {as_text(end)})"
+def _format_key_range(key: bytes, end: bytes) -> str:
+    if end == _ZERO_KEY:
+        return f"[{decode_lossless(key)}, <open ended>"
+    return f"[{decode_lossless(key)}, {decode_lossless(end)})"
 
 
-def role_lines(role: str, answer: Any) -> str:
+def format_role(role: str, response: Any) -> str:
     """Return the keys that a role can read, followed by those that it can write."""
     lines = [f"Role {role}\n"]
-    for title, other in (("Read", 0), ("Write", 1)):
+    for title, permission_type in (("Read", 0), ("Write", 1)):
         lines.append(f"KV {title}:\n")
         lines += [
-            f"\t{_permission_text(permission.key, permission.range_end)}\n"
-            for permission in answer.perm
-            if permission.permType in (other, 2)
+            f"\t{_format_permission(permission.key, permission.range_end)}\n"
+            for permission in response.perm
+            if permission.permType in (permission_type, 2)
         ]
     return "".join(lines)
 
 
-def _permission_text(key: bytes, end: bytes) -> str:
+def _format_permission(key: bytes, end: bytes) -> str:
     if not end:
-        return as_text(key)
-    text = _range_text(key, end)
-    return f"{text} (prefix {as_text(key)})" if end == end_of(key) != _ALL else text
+        return decode_lossless(key)
+    text = _format_key_range(key, end)
+    return (
+        f"{text} (prefix {decode_lossless(key)})"
+        if end == get_prefix_range_end(key) != _ZERO_KEY
+        else text
+    )

@@ -7,112 +7,122 @@ import sys
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.commands.tools.errors import UNSUPPORTED, Failure
+from kvorum.commands.tools.errors import EXIT_UNSUPPORTED, CommandError
 from kvorum.commands.tools.options import Invocation
-from kvorum.common.stdio import shown_lines
+from kvorum.common.stdio import escape_lines_for_terminal
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from kvorum.common.pb import mvccpb
 
-FORMATS: Final = frozenset({"fields", "json", "protobuf", "simple", "table"})
-USUAL: Final = frozenset({"fields", "json", "protobuf", "simple"})
-UNNAMED: Final = frozenset({"json", "protobuf", "simple"})
-LISTED: Final = frozenset({"fields", "json", "simple", "table"})
+ALL_FORMATS: Final = frozenset({"fields", "json", "protobuf", "simple", "table"})
+DEFAULT_FORMATS: Final = frozenset({"fields", "json", "protobuf", "simple"})
+BASIC_FORMATS: Final = frozenset({"json", "protobuf", "simple"})
+TEXT_FORMATS: Final = frozenset({"fields", "json", "simple", "table"})
 
 
-def check_format(call: Invocation, known: frozenset[str] = USUAL) -> str:
+def check_output_format(invocation: Invocation, supported: frozenset[str] = DEFAULT_FORMATS) -> str:
     """Return the output format. Raises Failure if this command does not support it. Call this
     before changing anything in the cluster."""
-    name: str = call["write-out"]
-    if name not in FORMATS:
-        raise Failure("unsupported output format", UNSUPPORTED)
-    if name not in known:
-        raise Failure(f"{name} not supported as output format", UNSUPPORTED)
-    return name
+    output_format: str = invocation["write-out"]
+    if output_format not in ALL_FORMATS:
+        raise CommandError("unsupported output format", EXIT_UNSUPPORTED)
+    if output_format not in supported:
+        raise CommandError(f"{output_format} not supported as output format", EXIT_UNSUPPORTED)
+    return output_format
 
 
-def show(call: Invocation, answer: Message, simple: Callable[[], bytes | str]) -> int:
+def print_response(
+    invocation: Invocation, response: Message, simple: Callable[[], bytes | str]
+) -> int:
     """Print a response. ``simple`` returns the output in the simple format. Return the exit code
     0."""
-    name = call["write-out"]
-    if name == "simple":
-        write(simple())
-    elif name == "json":
-        write_json(plain(answer))
-    elif name == "protobuf":
-        write(answer.SerializeToString())
+    output_format = invocation["write-out"]
+    if output_format == "simple":
+        write_stdout(simple())
+    elif output_format == "json":
+        print_json(to_go_json_dict(response))
+    elif output_format == "protobuf":
+        write_stdout(response.SerializeToString())
     else:
-        from kvorum.commands.tools.ctl.fields import fields
+        from kvorum.commands.tools.ctl.fields import format_as_fields
 
-        write(fields(answer, is_hex=call["hex"]))
+        write_stdout(format_as_fields(response, is_hex=invocation["hex"]))
     return 0
 
 
-def write(data: bytes | str) -> None:
+def write_stdout(data: bytes | str) -> None:
     """Print output exactly like etcdctl, but without control codes if it goes to a terminal. In
     commands that etcdctl does not have, names must pass through `shown` first."""
     if isinstance(data, str):
-        sys.stdout.write(shown_lines(data) if sys.stdout.isatty() else data)
+        sys.stdout.write(escape_lines_for_terminal(data) if sys.stdout.isatty() else data)
     else:
         # Text that was written before is still in a separate buffer.
         sys.stdout.flush()
         sys.stdout.buffer.write(data)
 
 
-def warn(text: str) -> None:
+def print_stderr(text: str) -> None:
     """Print a line to standard error."""
-    sys.stderr.write(f"{shown_lines(text)}\n")
+    sys.stderr.write(f"{escape_lines_for_terminal(text)}\n")
 
 
-def write_json(value: Any) -> None:
-    from kvorum.commands.tools.output import to_json
+def print_json(value: Any) -> None:
+    from kvorum.commands.tools.output import to_go_json
 
-    write(to_json(value) + "\n")
+    write_stdout(to_go_json(value) + "\n")
 
 
-def plain(message: Message) -> dict[str, Any]:
+def to_go_json_dict(message: Message) -> dict[str, Any]:
     """Convert a message to the structure of Go's JSON: unset fields are omitted, and the parts of a
     transaction's response are below ``Response``."""
-    found: dict[str, Any] = {}
+    result: dict[str, Any] = {}
     for field, value in message.ListFields():
         if hasattr(value, "ListFields"):
-            value = plain(value)
+            value = to_go_json_dict(value)
         elif not isinstance(value, str | bytes | int | float):
-            value = [plain(one) if hasattr(one, "ListFields") else one for one in value]
+            value = [
+                to_go_json_dict(item) if hasattr(item, "ListFields") else item for item in value
+            ]
         if field.containing_oneof is None:
-            found[field.name] = value
+            result[field.name] = value
         else:
-            found["Response"] = {field.name: value}
-    return found
+            result["Response"] = {field.name: value}
+    return result
 
 
-def show_rows(call: Invocation, head: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+def print_rows(
+    invocation: Invocation, headers: Sequence[str], rows: Sequence[Sequence[str]]
+) -> None:
     """Print rows as a table, or as lines with commas. A table is also the default in a terminal
     that is wide enough."""
-    from kvorum.commands.tools.table import table
+    from kvorum.commands.tools.table import format_table
 
-    name = call["write-out"]
+    output_format = invocation["write-out"]
     lines = "".join(f"{', '.join(row)}\n" for row in rows)
-    if name == "table" or ("write-out" not in call.given and sys.stdout.isatty()):
-        drawn = table(head, rows)
-        if name == "table" or drawn.index("\n") <= os.get_terminal_size().columns:
-            lines = drawn
-    write(lines)
+    if output_format == "table" or (
+        "write-out" not in invocation.explicit_flags and sys.stdout.isatty()
+    ):
+        rendered = format_table(headers, rows)
+        if output_format == "table" or rendered.index("\n") <= os.get_terminal_size().columns:
+            lines = rendered
+    write_stdout(lines)
 
 
 # --- simple -------------------------------------------------------------------------------------
 
 
-def in_hex(data: bytes) -> bytes:
+def hex_escape(data: bytes) -> bytes:
     return b"".join(b"\\x%02x" % byte for byte in data)
 
 
-def pair_lines(pairs: Iterable[mvccpb.KeyValue], *, is_hex: bool, with_keys: bool = True) -> bytes:
+def format_key_values(
+    pairs: Iterable[mvccpb.KeyValue], *, is_hex: bool, with_keys: bool = True
+) -> bytes:
     """Return one line for each key, and one for its value."""
     parts: list[bytes] = []
     for pair in pairs:
         texts = [pair.key, pair.value] if with_keys else [pair.value]
-        parts += map(in_hex, texts) if is_hex else texts
+        parts += map(hex_escape, texts) if is_hex else texts
     return b"\n".join([*parts, b""])

@@ -8,13 +8,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
 from kvorum.client.aio.transport import Transport
-from kvorum.client.errors import Unavailable, explained
+from kvorum.client.errors import Unavailable, to_client_error
 from kvorum.client.methods import RANGE_STREAM
-from kvorum.client.plans.keys import View
+from kvorum.client.plans.keys import SessionView
 from kvorum.client.session import Session
-from kvorum.client.settings import Settings
-from kvorum.commands.tools.ctl.connection import TlsFlags, make_settings
-from kvorum.commands.tools.errors import Failure
+from kvorum.client.settings import ClientSettings
+from kvorum.commands.tools.ctl.connection import TlsFlags, make_client_settings
+from kvorum.commands.tools.errors import CommandError
 from kvorum.commands.tools.options import Invocation
 from kvorum.common.h2.core.status import RpcError
 from kvorum.common.pb import etcdserverpb as pb
@@ -25,36 +25,40 @@ T = TypeVar("T")
 class ClusterConnections:
     """Connections to one cluster, with the settings for them."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: ClientSettings) -> None:
         self.session = Session(settings)
         self.transport = Transport(self.session)
-        self.view = View(self.session)
+        self.view = SessionView(self.session)
 
 
-def run(call: Invocation, work: Callable[[ClusterConnections], Awaitable[T]]) -> T:
+def run_with_connections(
+    invocation: Invocation, work: Callable[[ClusterConnections], Awaitable[T]]
+) -> T:
     """Run ``work`` on an event loop, with connections to the servers that the flags specify. Close
     the connections at the end."""
-    settings = make_settings(call, list(call["endpoints"]), TlsFlags.read(call))
+    settings = make_client_settings(
+        invocation, list(invocation["endpoints"]), TlsFlags.from_invocation(invocation)
+    )
 
-    async def main() -> T:
-        link = ClusterConnections(settings)
+    async def run_and_close() -> T:
+        connections = ClusterConnections(settings)
         try:
-            return await work(link)
+            return await work(connections)
         finally:
-            await link.transport.close()
+            await connections.transport.close()
 
-    return asyncio.run(main())
+    return asyncio.run(run_and_close())
 
 
-async def run_program(command: Sequence[str], environ: dict[str, str]) -> int:
+async def run_subprocess(command: Sequence[str], environ: dict[str, str]) -> int:
     """Run a program with these additional environment variables, and return its exit code. If this
     program is stopped, the other one is stopped, too."""
     try:
         process = await asyncio.create_subprocess_exec(*command, env={**os.environ, **environ})
     except OSError as error:
         is_missing = isinstance(error, FileNotFoundError)
-        why = "executable file not found in $PATH" if is_missing else error.strerror
-        raise Failure(f'exec: "{command[0]}": {why}') from None
+        reason = "executable file not found in $PATH" if is_missing else error.strerror
+        raise CommandError(f'exec: "{command[0]}": {reason}') from None
     try:
         return await process.wait()
     finally:
@@ -64,25 +68,27 @@ async def run_program(command: Sequence[str], environ: dict[str, str]) -> int:
             await process.wait()
 
 
-def stream_range(call: Invocation, request: pb.RangeRequest) -> pb.RangeResponse:
+def fetch_streamed_range(invocation: Invocation, request: pb.RangeRequest) -> pb.RangeResponse:
     """Send a range request whose response arrives in parts, and combine them."""
 
-    async def read(link: ClusterConnections) -> pb.RangeResponse:
-        answer = pb.RangeResponse()
-        stream, part = await link.transport.run(
-            link.session.open(RANGE_STREAM, request, link.view.timeout, ends=True)
+    async def read_chunks(connections: ClusterConnections) -> pb.RangeResponse:
+        response = pb.RangeResponse()
+        stream, chunk = await connections.transport.run(
+            connections.session.open_stream(
+                RANGE_STREAM, request, connections.view.timeout, half_close=True
+            )
         )
-        answer.MergeFrom(part.range_response)
+        response.MergeFrom(chunk.range_response)
         try:
-            async with asyncio.timeout(link.view.timeout):
+            async with asyncio.timeout(connections.view.timeout):
                 while (raw := await stream.recv()) is not None:
-                    answer.MergeFrom(pb.RangeStreamResponse.FromString(raw).range_response)
+                    response.MergeFrom(pb.RangeStreamResponse.FromString(raw).range_response)
         except RpcError as error:
-            raise explained(error) from None
+            raise to_client_error(error) from None
         except TimeoutError:
             raise Unavailable("the response was not complete before the timeout") from None
         finally:
             stream.cancel()
-        return answer
+        return response
 
-    return run(call, read)
+    return run_with_connections(invocation, read_chunks)

@@ -1,4 +1,4 @@
-"""``top``: show on one page how busy a cluster is, and with what.
+"""``run_top``: show on one page how busy a cluster is, and with what.
 
 Rates and latencies come from the members' metrics, and the busiest keys from a watch on all keys.
 """
@@ -15,31 +15,31 @@ from contextlib import contextmanager, nullcontext, suppress
 from time import monotonic
 from typing import Final, NamedTuple
 
-from kvorum.client.aio.changes import Changes
+from kvorum.client.aio.changes import WatchStream
 from kvorum.client.errors import Error
 from kvorum.client.methods import MEMBER_LIST, STATUS
 from kvorum.client.session import Endpoint
-from kvorum.commands.tools.ctl.connection import TlsFlags, endpoint_url
-from kvorum.commands.tools.ctl.failures import text_of
+from kvorum.commands.tools.ctl.connection import TlsFlags, parse_endpoint_url
+from kvorum.commands.tools.ctl.failures import format_error
 from kvorum.commands.tools.ctl.insights import MEMBERS, UNKNOWN_METHOD
-from kvorum.commands.tools.ctl.metrics import Metrics, read_metrics
-from kvorum.commands.tools.ctl.streams import ClusterConnections, run
-from kvorum.commands.tools.errors import BAD_ARGUMENTS, Failure
+from kvorum.commands.tools.ctl.metrics import ScrapedMetrics, scrape_metrics
+from kvorum.commands.tools.ctl.streams import ClusterConnections, run_with_connections
+from kvorum.commands.tools.errors import EXIT_BAD_ARGS, CommandError
 from kvorum.commands.tools.options import Invocation
-from kvorum.common.gotext import size_text
+from kvorum.common.gotext import format_byte_size
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import insightpb
-from kvorum.common.stdio import shown
+from kvorum.common.stdio import escape_for_terminal
 
-_SHORTEST: Final = 0.1
-_MOST_PREFIXES: Final = 10_000
+_MIN_INTERVAL_SECONDS: Final = 0.1
+_MAX_TRACKED_PREFIXES: Final = 10_000
 """Maximum number of key prefixes that are counted at the same time, to limit memory use."""
-_SHOWN: Final = 10
-FSYNC: Final = "etcd_disk_wal_fsync_duration_seconds"
-_COMMIT: Final = "etcd_disk_backend_commit_duration_seconds"
-ALARM: Final = re.compile(r"memberID:(\d+) alarm:(\w+)")
+_MAX_SHOWN_PREFIXES: Final = 10
+FSYNC_METRIC: Final = "etcd_disk_wal_fsync_duration_seconds"
+_COMMIT_METRIC: Final = "etcd_disk_backend_commit_duration_seconds"
+ALARM_PATTERN: Final = re.compile(r"memberID:(\d+) alarm:(\w+)")
 """How a member's status reports an alarm."""
-_HEAD: Final = (
+_TABLE_HEADERS: Final = (
     "MEMBER",
     "ROLE",
     "REQUESTS/s",
@@ -56,216 +56,232 @@ _HEAD: Final = (
 )
 
 
-class Look(NamedTuple):
+class MemberSample(NamedTuple):
     """One member's response at one moment."""
 
     time: float
     status: pb.StatusResponse
-    metrics: Metrics
+    metrics: ScrapedMetrics
 
 
-def top(call: Invocation) -> int:
-    if call["interval"] < _SHORTEST:
-        raise Failure(f"--interval must be at least {_SHORTEST:g}s", BAD_ARGUMENTS)
-    is_live = sys.stdout.isatty() and not call["once"]
-    with _screen() if is_live else nullcontext(), suppress(KeyboardInterrupt):
-        run(call, lambda link: _run(call, link, is_live=is_live))
+def run_top(invocation: Invocation) -> int:
+    if invocation["interval"] < _MIN_INTERVAL_SECONDS:
+        raise CommandError(f"--interval must be at least {_MIN_INTERVAL_SECONDS:g}s", EXIT_BAD_ARGS)
+    is_live = sys.stdout.isatty() and not invocation["once"]
+    with _use_alternate_screen() if is_live else nullcontext(), suppress(KeyboardInterrupt):
+        run_with_connections(
+            invocation,
+            lambda connections: _run_refresh_loop(invocation, connections, is_live=is_live),
+        )
     return 0
 
 
-async def _run(call: Invocation, link: ClusterConnections, *, is_live: bool) -> None:
-    writes = Writes(link)
-    watching = asyncio.ensure_future(writes.count())
-    asked_to_end = asyncio.Event()
+async def _run_refresh_loop(
+    invocation: Invocation, connections: ClusterConnections, *, is_live: bool
+) -> None:
+    writes = PrefixWriteCounter(connections)
+    watch_task = asyncio.ensure_future(writes.watch_writes())
+    quit_requested = asyncio.Event()
     if is_live:
         loop = asyncio.get_running_loop()
-        loop.add_reader(sys.stdin, lambda: _read_key(asked_to_end))
-    members = Members(call, link)
+        loop.add_reader(sys.stdin, lambda: _on_keypress(quit_requested))
+    sampler = MemberSampler(invocation, connections)
     try:
         # Rates need two samples, so the first one is not shown.
-        await members.look()
+        await sampler.sample_all()
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(call["interval"]):
-                    await asked_to_end.wait()
+                async with asyncio.timeout(invocation["interval"]):
+                    await quit_requested.wait()
                     return
-            await members.look()
-            page = [*map(shown, members.lines()), "", *writes.lines()]
+            await sampler.sample_all()
+            page = [*map(escape_for_terminal, sampler.format_table()), "", *writes.format_table()]
             if not is_live:
                 sys.stdout.write("\n".join(page) + "\n")
                 return
-            _draw(page)
+            _draw_screen(page)
     finally:
-        watching.cancel()
+        watch_task.cancel()
 
 
-def _read_key(asked_to_end: asyncio.Event) -> None:
+def _on_keypress(quit_requested: asyncio.Event) -> None:
     # An empty read means that the terminal was closed.
     if os.read(sys.stdin.fileno(), 64)[:1] in (b"q", b"Q", b"\x1b", b""):
-        asked_to_end.set()
+        quit_requested.set()
 
 
-class Members:
+class MemberSampler:
     """The latest response of each member by address, and the one before, from which rates are
-    computed. ``listed`` has all members of the cluster."""
+    computed. ``members`` has all members of the cluster."""
 
-    def __init__(self, call: Invocation, link: ClusterConnections) -> None:
-        self._call = call
-        self._link = link
-        self.listed: list[pb.Member] = []
-        self.before: dict[str, Look] = {}
-        self.now: dict[str, Look | Error] = {}
+    def __init__(self, invocation: Invocation, connections: ClusterConnections) -> None:
+        self._invocation = invocation
+        self._connections = connections
+        self.members: list[pb.Member] = []
+        self.previous: dict[str, MemberSample] = {}
+        self.latest: dict[str, MemberSample | Error] = {}
         self._names: dict[str, str] = {}
-        self._clocks: dict[int, float] | None = {}
+        self._clock_offsets: dict[int, float] | None = {}
         """How much each member's clock differs, by member ID. None if no member can tell."""
 
-    async def look(self) -> None:
+    async def sample_all(self) -> None:
         """Query all members at the same time."""
         request = pb.MemberListRequest()
-        answer = await self._link.transport.run(self._link.view.ask(MEMBER_LIST, request))
-        self.listed = list(answer.members)
-        self._names = {
-            member.clientURLs[0]: member.name for member in answer.members if member.clientURLs
-        }
-        self.before = {url: look for url, look in self.now.items() if not isinstance(look, Error)}
-        looks, _ = await asyncio.gather(
-            asyncio.gather(*map(self._ask, self._names)), self._compare_clocks()
+        response = await self._connections.transport.run(
+            self._connections.view.call(MEMBER_LIST, request)
         )
-        self.now = dict(zip(self._names, looks, strict=True))
+        self.members = list(response.members)
+        self._names = {
+            member.clientURLs[0]: member.name for member in response.members if member.clientURLs
+        }
+        self.previous = {
+            url: sample for url, sample in self.latest.items() if not isinstance(sample, Error)
+        }
+        samples, _ = await asyncio.gather(
+            asyncio.gather(*map(self._sample_member, self._names)), self._fetch_clock_offsets()
+        )
+        self.latest = dict(zip(self._names, samples, strict=True))
 
-    async def _compare_clocks(self) -> None:
+    async def _fetch_clock_offsets(self) -> None:
         """Read the clock offsets, which only Kvorum members know."""
-        if self._clocks is None:
+        if self._clock_offsets is None:
             return
-        session, timeout = self._link.session, self._link.view.timeout
+        session, timeout = self._connections.session, self._connections.view.timeout
         try:
-            plan = session.ask(MEMBERS, insightpb.MembersRequest(), timeout)
-            found = await self._link.transport.run(plan)
+            operation = session.call(MEMBERS, insightpb.MembersRequest(), timeout)
+            response = await self._connections.transport.run(operation)
         except Error as error:
-            self._clocks = None if error.code == UNKNOWN_METHOD else {}
+            self._clock_offsets = None if error.code == UNKNOWN_METHOD else {}
             return
-        known = (member for member in found.members if member.HasField("clock_offset"))
-        self._clocks = {member.id: member.clock_offset for member in known}
+        with_offset = (member for member in response.members if member.HasField("clock_offset"))
+        self._clock_offsets = {member.id: member.clock_offset for member in with_offset}
 
-    async def _ask(self, address: str) -> Look | Error:
-        url = endpoint_url(address, TlsFlags.read(self._call))
-        endpoint = Endpoint(url, is_given=True)
-        session, timeout = self._link.session, self._link.view.timeout
+    async def _sample_member(self, address: str) -> MemberSample | Error:
+        url = parse_endpoint_url(address, TlsFlags.from_invocation(self._invocation))
+        endpoint = Endpoint(url, is_configured=True)
+        session, timeout = self._connections.session, self._connections.view.timeout
         try:
-            plan = session.ask(STATUS, pb.StatusRequest(), timeout, at=endpoint)
-            status = await self._link.transport.run(plan)
-            metrics = await asyncio.to_thread(read_metrics, self._call, url)
+            operation = session.call(STATUS, pb.StatusRequest(), timeout, at=endpoint)
+            status = await self._connections.transport.run(operation)
+            metrics = await asyncio.to_thread(scrape_metrics, self._invocation, url)
         except Error as error:
             return error
-        return Look(monotonic(), status, metrics)
+        return MemberSample(monotonic(), status, metrics)
 
-    def lines(self) -> Iterator[str]:
-        looks = [look for look in self.now.values() if not isinstance(look, Error)]
-        revision = max((look.status.header.revision for look in looks), default=0)
-        yield f"{len(looks)} of {len(self.now)} members responding, revision {revision:,}"
+    def format_table(self) -> Iterator[str]:
+        samples = [sample for sample in self.latest.values() if not isinstance(sample, Error)]
+        revision = max((sample.status.header.revision for sample in samples), default=0)
+        yield f"{len(samples)} of {len(self.latest)} members responding, revision {revision:,}"
         yield ""
-        committed = max((look.status.raftIndex for look in looks), default=0)
-        yield from columns([_HEAD, *(self._row(url, committed) for url in self.now)])
+        committed = max((sample.status.raftIndex for sample in samples), default=0)
+        yield from align_columns(
+            [_TABLE_HEADERS, *(self._make_row(url, committed) for url in self.latest)]
+        )
         # Every member reports all alarms.
-        names = {str(member.ID): member.name for member in self.listed}
-        said = {error.strip() for look in looks for error in look.status.errors}
-        for member, alarm in sorted(ALARM.findall("\n".join(said))):
+        names = {str(member.ID): member.name for member in self.members}
+        errors = {error.strip() for sample in samples for error in sample.status.errors}
+        for member, alarm in sorted(ALARM_PATTERN.findall("\n".join(errors))):
             yield f"ALARM {alarm} on {names.get(member, member)}"
-        for url, look in self.now.items():
-            if isinstance(look, Error):
-                yield f"{self._names[url]} at {url}: {text_of(look)}"
+        for url, sample in self.latest.items():
+            if isinstance(sample, Error):
+                yield f"{self._names[url]} at {url}: {format_error(sample)}"
 
-    def _row(self, url: str, committed: int) -> tuple[str, ...]:
-        look, before = self.now[url], self.before.get(url)
-        if isinstance(look, Error):
-            return self._names[url], "unreachable", *[""] * (len(_HEAD) - 2)
-        status = look.status
+    def _make_row(self, url: str, committed: int) -> tuple[str, ...]:
+        sample, before = self.latest[url], self.previous.get(url)
+        if isinstance(sample, Error):
+            return self._names[url], "unreachable", *[""] * (len(_TABLE_HEADERS) - 2)
+        status = sample.status
         role = "learner" if status.isLearner else "follower"
         if status.leader == status.header.member_id:
             role = "leader"
-        rates = rates_of(before, look) if before else [""] * 5
-        offset = (self._clocks or {}).get(status.header.member_id)
-        watches = look.metrics.total("etcd_debugging_mvcc_watcher_total")
+        rates = format_rates(before, sample) if before else [""] * 5
+        offset = (self._clock_offsets or {}).get(status.header.member_id)
+        watches = sample.metrics.sum_samples("etcd_debugging_mvcc_watcher_total")
         return (
             self._names[url],
             role,
             *rates[:4],
             f"{watches:.0f}",
             rates[4],
-            size_text(int(look.metrics.total("process_resident_memory_bytes"))),
-            size_text(status.dbSize),
-            size_text(status.dbSizeInUse),
+            format_byte_size(int(sample.metrics.sum_samples("process_resident_memory_bytes"))),
+            format_byte_size(status.dbSize),
+            format_byte_size(status.dbSizeInUse),
             f"{max(0, committed - status.raftAppliedIndex):,}",
             "-" if offset is None else f"{offset:+.2f} s",
         )
 
 
-def rates_of(before: Look, look: Look) -> list[str]:
+def format_rates(before: MemberSample, sample: MemberSample) -> list[str]:
     """Return requests per second, failed requests per second, mean disk latencies and CPU use
     between two samples of a member."""
-    seconds = look.time - before.time
+    seconds = sample.time - before.time
 
-    def grown(name: str, label: str = "") -> float:
-        return look.metrics.total(name, label=label) - before.metrics.total(name, label=label)
+    def get_delta(name: str, label: str = "") -> float:
+        return sample.metrics.sum_samples(name, label=label) - before.metrics.sum_samples(
+            name, label=label
+        )
 
-    def mean(name: str) -> str:
-        count = grown(f"{name}_count")
-        return f"{grown(f'{name}_sum') / count * 1000:.1f} ms" if count else "-"
+    def format_mean(name: str) -> str:
+        count = get_delta(f"{name}_count")
+        return f"{get_delta(f'{name}_sum') / count * 1000:.1f} ms" if count else "-"
 
-    handled = grown("grpc_server_handled_total")
-    failed = handled - grown("grpc_server_handled_total", 'grpc_code="OK"')
+    handled = get_delta("grpc_server_handled_total")
+    failed = handled - get_delta("grpc_server_handled_total", 'grpc_code="OK"')
     return [
         f"{handled / seconds:,.0f}",
         f"{failed / seconds:,.0f}",
-        mean(FSYNC),
-        mean(_COMMIT),
-        f"{grown('process_cpu_seconds_total') / seconds:.0%}",
+        format_mean(FSYNC_METRIC),
+        format_mean(_COMMIT_METRIC),
+        f"{get_delta('process_cpu_seconds_total') / seconds:.0%}",
     ]
 
 
-class Writes:
+class PrefixWriteCounter:
     """Counts the writes under each key prefix."""
 
-    def __init__(self, link: ClusterConnections) -> None:
-        self._link = link
+    def __init__(self, connections: ClusterConnections) -> None:
+        self._connections = connections
         self._counts: Counter[str] = Counter()
         self._since = monotonic()
-        self._problem = ""
+        self._error = ""
 
-    async def count(self) -> None:
-        changes = Changes(self._link.transport, self._link.view, (b"\0", b"\0"))
-        changes.on_answer = self._add
+    async def watch_writes(self) -> None:
+        watch = WatchStream(self._connections.transport, self._connections.view, (b"\0", b"\0"))
+        watch.on_response = self._count_events
         try:
             while True:
-                await changes.read()
+                await watch.read()
         except Error as error:
-            self._problem = f"cannot count writes: {text_of(error)}"
+            self._error = f"cannot count writes: {format_error(error)}"
 
-    def _add(self, answer: pb.WatchResponse) -> None:
-        for event in answer.events:
-            folder = folder_of(event.kv.key)
-            if folder in self._counts or len(self._counts) < _MOST_PREFIXES:
-                self._counts[folder] += 1
+    def _count_events(self, response: pb.WatchResponse) -> None:
+        for event in response.events:
+            prefix = get_key_prefix(event.kv.key)
+            if prefix in self._counts or len(self._counts) < _MAX_TRACKED_PREFIXES:
+                self._counts[prefix] += 1
 
-    def lines(self) -> list[str]:
+    def format_table(self) -> list[str]:
         """Return a table of the busiest prefixes since the last call."""
         seconds = monotonic() - self._since
         counts, self._counts, self._since = self._counts, Counter(), monotonic()
-        if self._problem:
-            return [shown(self._problem)]
-        rows = [(folder, f"{count / seconds:,.1f}") for folder, count in counts.most_common(_SHOWN)]
-        return columns([("BUSIEST KEYS", "WRITES/s"), *(rows or [("none", "0")])])
+        if self._error:
+            return [escape_for_terminal(self._error)]
+        rows = [
+            (prefix, f"{count / seconds:,.1f}")
+            for prefix, count in counts.most_common(_MAX_SHOWN_PREFIXES)
+        ]
+        return align_columns([("BUSIEST KEYS", "WRITES/s"), *(rows or [("none", "0")])])
 
 
-def folder_of(key: bytes) -> str:
+def get_key_prefix(key: bytes) -> str:
     """Return at most the first two parts of a key, such as ``/a/b/`` for ``/a/b/c``."""
     parts = key.lstrip(b"/").split(b"/")
     start = b"/" * (len(key) - len(key.lstrip(b"/")))
     ending = b"/" if len(parts) > 2 else b""
-    return shown(start + b"/".join(parts[:2]) + ending)
+    return escape_for_terminal(start + b"/".join(parts[:2]) + ending)
 
 
-def columns(rows: list[tuple[str, ...]]) -> list[str]:
+def align_columns(rows: list[tuple[str, ...]]) -> list[str]:
     """Format rows as lines with aligned columns: the first column to the left, the others to the
     right."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
@@ -280,7 +296,7 @@ def columns(rows: list[tuple[str, ...]]) -> list[str]:
 
 
 @contextmanager
-def _screen() -> Iterator[None]:
+def _use_alternate_screen() -> Iterator[None]:
     """Switch to the terminal's alternate screen, which preserves the previous content, and read
     keys without waiting for Enter."""
     import termios
@@ -298,7 +314,7 @@ def _screen() -> Iterator[None]:
         sys.stdout.flush()
 
 
-def _draw(page: list[str]) -> None:
+def _draw_screen(page: list[str]) -> None:
     width, height = os.get_terminal_size()
     lines = [*page[: height - 2], "", "q: quit"]
     # Overwrite each line in place. Clearing the page first would make it flicker.

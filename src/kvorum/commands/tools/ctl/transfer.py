@@ -1,4 +1,4 @@
-"""``export`` and ``import``, which use JSON or YAML files that people can read and edit.
+"""``run_export`` and ``import``, which use JSON or YAML files that people can read and edit.
 
 `kvorum.commands.tools.keyfiles` writes these files.
 """
@@ -8,107 +8,114 @@ from __future__ import annotations
 import json
 import sys
 from base64 import b64decode
-from binascii import Error as BadBase64
+from binascii import Error as Base64Error
 from collections.abc import Iterator
 from typing import Any
 
-from kvorum.client.methods import SAFE_TXN
-from kvorum.client.plans.keys import Batches
-from kvorum.commands.tools.ctl.connection import Connection, check_words, raw
-from kvorum.commands.tools.ctl.pages import read_pages
-from kvorum.commands.tools.ctl.streams import ClusterConnections, run
-from kvorum.commands.tools.errors import BAD_ARGUMENTS, BAD_INPUT, Failure
-from kvorum.commands.tools.keyfiles import check_kind, write_keys
+from kvorum.client.methods import IDEMPOTENT_TXN
+from kvorum.client.plans.keys import BatchWriter
+from kvorum.commands.tools.ctl.connection import Connection, encode_arg, require_args
+from kvorum.commands.tools.ctl.pages import iter_range_pages
+from kvorum.commands.tools.ctl.streams import ClusterConnections, run_with_connections
+from kvorum.commands.tools.errors import EXIT_BAD_ARGS, EXIT_BAD_INPUT, CommandError
+from kvorum.commands.tools.keyfiles import check_export_format, export_key_values
 from kvorum.commands.tools.options import Invocation
-from kvorum.commands.tools.progress import Bar
+from kvorum.commands.tools.progress import ProgressBar
 from kvorum.common.pb import mvccpb
-from kvorum.common.types import Item
+from kvorum.common.types import KeyValuePair
 
 
-def export(call: Invocation) -> int:
-    words = check_words(call, 0, 1, "export accepts at most one prefix")
-    check_kind(call["as"])
-    prefix = raw(words[0]) if words else b""
+def run_export(invocation: Invocation) -> int:
+    args = require_args(invocation, 0, 1, "export accepts at most one prefix")
+    check_export_format(invocation["as"])
+    prefix = encode_arg(args[0]) if args else b""
 
-    def pairs() -> Iterator[mvccpb.KeyValue]:
+    def iter_key_values() -> Iterator[mvccpb.KeyValue]:
         # In a terminal, the keys themselves show the progress.
-        bar = Bar("keys", "") if not sys.stdout.isatty() else None
-        for page in read_pages(Connection(call), prefix):
+        bar = ProgressBar("keys", "") if not sys.stdout.isatty() else None
+        for page in iter_range_pages(Connection(invocation), prefix):
             yield from page.kvs
             if bar:
                 # `count` includes this page and all later keys.
-                bar.move(len(page.kvs), page.count - len(page.kvs))
+                bar.advance(len(page.kvs), page.count - len(page.kvs))
         if bar:
             bar.close()
 
-    return write_keys(call, prefix, pairs())
+    return export_key_values(invocation, prefix, iter_key_values())
 
 
 # --- import -------------------------------------------------------------------------------------
 
 
-def import_keys(call: Invocation) -> int:
-    words = check_words(call, 0, 1, "import accepts at most one file")
+def run_import(invocation: Invocation) -> int:
+    args = require_args(invocation, 0, 1, "import accepts at most one file")
     try:
-        if words and words[0] != "-":
-            with open(words[0], "rb") as file:
+        if args and args[0] != "-":
+            with open(args[0], "rb") as file:
                 text = file.read()
         else:
             text = sys.stdin.buffer.read()
     except OSError as error:
-        raise Failure(f"cannot read {words[0]}: {error.strerror}", BAD_ARGUMENTS) from None
-    prefix = raw(call["prefix"])
-    pairs = [(prefix + key, value) for key, value in read_file(text)]
-    bar = Bar("keys", "")
+        raise CommandError(f"cannot read {args[0]}: {error.strerror}", EXIT_BAD_ARGS) from None
+    prefix = encode_arg(invocation["prefix"])
+    pairs = [(prefix + key, value) for key, value in parse_import_file(text)]
+    bar = ProgressBar("keys", "")
 
-    async def work(link: ClusterConnections) -> None:
-        # `SAFE_TXN` is retried after an outage, because writing the same values twice is harmless.
-        batches = Batches(link.view, pairs, None, method=SAFE_TXN)
-        while await link.transport.run(batches.next()):
-            bar.move(batches.written - bar.done, len(pairs) - batches.written)
+    async def write_batches(connections: ClusterConnections) -> None:
+        # `IDEMPOTENT_TXN` is retried after an outage, because writing the same values twice is harmless.
+        batches = BatchWriter(connections.view, pairs, None, method=IDEMPOTENT_TXN)
+        while await connections.transport.run(batches.write_batch()):
+            bar.advance(batches.written - bar.done, len(pairs) - batches.written)
 
     try:
-        run(call, work)
+        run_with_connections(invocation, write_batches)
     finally:
         bar.close()
     sys.stdout.write(f"{len(pairs)} keys written\n")
     return 0
 
 
-def read_file(text: bytes) -> list[Item]:
+def parse_import_file(text: bytes) -> list[KeyValuePair]:
     """Return the keys and values of a file. The whole file is checked before anything is
     written."""
     try:
         content = json.loads(text)
     except ValueError:
-        content = _read_yaml(text)
+        content = _parse_yaml(text)
     if not isinstance(content, dict):
-        raise Failure("the file must contain a JSON or YAML mapping of keys to values", BAD_INPUT)
-    return [(_key(key), _value(key, value)) for key, value in content.items()]
+        raise CommandError(
+            "the file must contain a JSON or YAML mapping of keys to values", EXIT_BAD_INPUT
+        )
+    return [
+        (_parse_imported_key(key), _parse_imported_value(key, value))
+        for key, value in content.items()
+    ]
 
 
-def _read_yaml(text: bytes) -> Any:
+def _parse_yaml(text: bytes) -> Any:
     import yaml
 
     try:
         # The parser in C is much faster, but not every build of PyYAML has it.
         return yaml.load(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))
     except (yaml.YAMLError, UnicodeDecodeError) as error:
-        raise Failure(
-            f"the file is neither valid JSON nor valid YAML: {error}", BAD_INPUT
+        raise CommandError(
+            f"the file is neither valid JSON nor valid YAML: {error}", EXIT_BAD_INPUT
         ) from None
 
 
-def _key(key: object) -> bytes:
+def _parse_imported_key(key: object) -> bytes:
     if isinstance(key, bytes):
         return key
     if not isinstance(key, str) or not key:
-        raise Failure(f"invalid key {key!r}: expected a non-empty string in quotes", BAD_INPUT)
-    # In JSON, keys that are not UTF-8 have surrogate escapes: see `as_text`.
+        raise CommandError(
+            f"invalid key {key!r}: expected a non-empty string in quotes", EXIT_BAD_INPUT
+        )
+    # In JSON, keys that are not UTF-8 have surrogate escapes: see `decode_lossless`.
     return key.encode("utf-8", "surrogateescape")
 
 
-def _value(key: object, value: object) -> bytes:
+def _parse_imported_value(key: object, value: object) -> bytes:
     if isinstance(value, bytes):
         return value
     if isinstance(value, str):
@@ -116,8 +123,8 @@ def _value(key: object, value: object) -> bytes:
     if isinstance(value, dict) and list(value) == ["base64"]:
         try:
             return b64decode(value["base64"], validate=True)
-        except (BadBase64, TypeError):
+        except (Base64Error, TypeError):
             pass
-    raise Failure(
-        f"invalid value of {key!r}: expected a string in quotes, but got {value!r}", BAD_INPUT
+    raise CommandError(
+        f"invalid value of {key!r}: expected a string in quotes, but got {value!r}", EXIT_BAD_INPUT
     )

@@ -1,4 +1,4 @@
-"""``txn``, which runs a transaction from standard input. The input contains the conditions, the
+"""``run_txn``, which runs a transaction from standard input. The input contains the conditions, the
 requests to run if all of them are true, and the requests to run otherwise. Each part ends with an
 empty line."""
 
@@ -12,17 +12,19 @@ from typing import Any, Final
 
 from kvorum.client.methods import TXN
 from kvorum.commands.tools.ctl import keys
-from kvorum.commands.tools.ctl.commands import DELETE, GET, PUT
-from kvorum.commands.tools.ctl.connection import Connection, check_words, raw
-from kvorum.commands.tools.ctl.show import check_format, pair_lines, show
-from kvorum.commands.tools.ctl.words import QUOTED, split_words, unquote
-from kvorum.commands.tools.errors import BAD_INPUT, Failure, UsageError
-from kvorum.commands.tools.options import Invocation, flags_of, parse_flags
+from kvorum.commands.tools.ctl.commands import DELETE_COMMAND, GET_COMMAND, PUT_COMMAND
+from kvorum.commands.tools.ctl.connection import Connection, encode_arg, require_args
+from kvorum.commands.tools.ctl.show import check_output_format, format_key_values, print_response
+from kvorum.commands.tools.ctl.words import QUOTED_PATTERN, split_words, unquote_go_string
+from kvorum.commands.tools.errors import EXIT_BAD_INPUT, CommandError, UsageError
+from kvorum.commands.tools.options import Invocation, collect_flags, parse_flags
 from kvorum.common.pb import etcdserverpb as pb
 
-_CONDITION: Final = re.compile(rf"(\w+)\(({QUOTED})\)\s+(=|!=|<|>)\s+({QUOTED})", re.DOTALL)
-_RESULTS: Final = {"=": 0, ">": 1, "<": 2, "!=": 3}
-_FIELDS: Final = {
+_COMPARE_PATTERN: Final = re.compile(
+    rf"(\w+)\(({QUOTED_PATTERN})\)\s+(=|!=|<|>)\s+({QUOTED_PATTERN})", re.DOTALL
+)
+_COMPARE_RESULTS: Final = {"=": 0, ">": 1, "<": 2, "!=": 3}
+_COMPARE_FIELDS: Final = {
     "ver": "version",
     "version": "version",
     "c": "create_revision",
@@ -33,96 +35,112 @@ _FIELDS: Final = {
     "value": "value",
     "lease": "lease",
 }
-_TARGETS: Final = {"version": 0, "create_revision": 1, "mod_revision": 2, "value": 3, "lease": 4}
+_COMPARE_TARGETS: Final = {
+    "version": 0,
+    "create_revision": 1,
+    "mod_revision": 2,
+    "value": 3,
+    "lease": 4,
+}
 
 
-def txn(call: Invocation) -> int:
-    check_words(call, 0, 0, "txn command does not accept argument")
-    check_format(call)
+def run_txn(invocation: Invocation) -> int:
+    require_args(invocation, 0, 0, "txn command does not accept argument")
+    check_output_format(invocation)
     request = pb.TxnRequest(
-        compare=map(condition, _part(call, "compares:")),
-        success=map(_step, _part(call, "success requests (get, put, del):")),
-        failure=map(_step, _part(call, "failure requests (get, put, del):")),
+        compare=map(parse_compare, _read_txn_section(invocation, "compares:")),
+        success=map(
+            _parse_request_op, _read_txn_section(invocation, "success requests (get, put, del):")
+        ),
+        failure=map(
+            _parse_request_op, _read_txn_section(invocation, "failure requests (get, put, del):")
+        ),
     )
-    answer = Connection(call).ask(TXN, request)
-    return show(call, answer, lambda: _lines(answer, call["hex"]))
+    response = Connection(invocation).request(TXN, request)
+    return print_response(
+        invocation, response, lambda: _format_txn_response(response, invocation["hex"])
+    )
 
 
-def _part(call: Invocation, prompt: str) -> Iterator[str]:
+def _read_txn_section(invocation: Invocation, prompt: str) -> Iterator[str]:
     """Yield the lines up to the next empty one, each as soon as it arrives."""
-    if call["interactive"]:
+    if invocation["interactive"]:
         sys.stdout.write(f"{prompt}\n")
         sys.stdout.flush()
     while True:
         line = os.fsdecode(sys.stdin.buffer.readline())
         if not line:
-            raise Failure("EOF: each part of a transaction must end with an empty line", BAD_INPUT)
+            raise CommandError(
+                "EOF: each part of a transaction must end with an empty line", EXIT_BAD_INPUT
+            )
         line = line.strip()
         if not line:
             return
         yield line
 
 
-def condition(line: str) -> pb.Compare:
+def parse_compare(line: str) -> pb.Compare:
     """Parse a condition of the form ``target("key") operator "value"``."""
-    match = _CONDITION.fullmatch(line)
+    match = _COMPARE_PATTERN.fullmatch(line)
     if match is None:
-        raise Failure(
-            f'malformed comparison: {line} (expected the form mod("key") > "0")', BAD_INPUT
+        raise CommandError(
+            f'malformed comparison: {line} (expected the form mod("key") > "0")', EXIT_BAD_INPUT
         )
     target, key, operator, value = match.groups()
-    field = _FIELDS.get(target)
+    field = _COMPARE_FIELDS.get(target)
     if field is None:
-        raise Failure(f"malformed comparison: {line} (unknown target {target})", BAD_INPUT)
-    made = pb.Compare(key=raw(unquote(key)))
-    made.result = _RESULTS[operator]  # type: ignore[assignment]
-    made.target = _TARGETS[field]  # type: ignore[assignment]
+        raise CommandError(
+            f"malformed comparison: {line} (unknown target {target})", EXIT_BAD_INPUT
+        )
+    compare = pb.Compare(key=encode_arg(unquote_go_string(key)))
+    compare.result = _COMPARE_RESULTS[operator]  # type: ignore[assignment]
+    compare.target = _COMPARE_TARGETS[field]  # type: ignore[assignment]
     try:
         # This raises ValueError for numbers that are too large for the field.
-        setattr(made, field, _wanted(field, unquote(value)))
+        setattr(compare, field, _parse_compare_value(field, unquote_go_string(value)))
     except ValueError:
-        raise Failure(f"invalid txn compare request: {line}", BAD_INPUT) from None
-    return made
+        raise CommandError(f"invalid txn compare request: {line}", EXIT_BAD_INPUT) from None
+    return compare
 
 
-def _wanted(field: str, text: str) -> Any:
+def _parse_compare_value(field: str, text: str) -> Any:
     if field == "value":
-        return raw(text)
+        return encode_arg(text)
     if field == "lease":
-        return keys.hexadecimal(text, "ParseInt", 63)
+        return keys.parse_hex_int(text, "ParseInt", 63)
     if not re.fullmatch(r"[+-]?[0-9]{1,19}", text):
         raise ValueError(text)
     return int(text)
 
 
-def _step(line: str) -> pb.RequestOp:
+def _parse_request_op(line: str) -> pb.RequestOp:
     name, *rest = split_words(line)
-    command = {"get": GET, "put": PUT, "del": DELETE}.get(name)
+    command = {"get": GET_COMMAND, "put": PUT_COMMAND, "del": DELETE_COMMAND}.get(name)
     if command is None or not rest:
-        raise Failure(
-            f"invalid txn request: {line} (expected get, put or del, and a key)", BAD_INPUT
+        raise CommandError(
+            f"invalid txn request: {line} (expected get, put or del, and a key)", EXIT_BAD_INPUT
         )
     try:
-        call = Invocation([command], *parse_flags(flags_of([command]), rest))
+        invocation = Invocation([command], *parse_flags(collect_flags([command]), rest))
     except UsageError as error:
-        raise Failure(f"invalid txn request: {line} ({error})", BAD_INPUT) from None
-    if command is GET:
-        return pb.RequestOp(request_range=keys.range_request(call))
-    if command is PUT:
-        return pb.RequestOp(request_put=keys.put_request(call))
-    return pb.RequestOp(request_delete_range=keys.delete_request(call))
+        raise CommandError(f"invalid txn request: {line} ({error})", EXIT_BAD_INPUT) from None
+    if command is GET_COMMAND:
+        return pb.RequestOp(request_range=keys.build_range_request(invocation))
+    if command is PUT_COMMAND:
+        return pb.RequestOp(request_put=keys.build_put_request(invocation))
+    return pb.RequestOp(request_delete_range=keys.build_delete_request(invocation))
 
 
-def _lines(answer: Any, is_hex: bool) -> bytes:
-    parts = [b"SUCCESS\n" if answer.succeeded else b"FAILURE\n"]
-    for response in answer.responses:
-        name = response.WhichOneof("response")
-        part = getattr(response, name)
+def _format_txn_response(response: Any, is_hex: bool) -> bytes:
+    parts = [b"SUCCESS\n" if response.succeeded else b"FAILURE\n"]
+    for op in response.responses:
+        name = op.WhichOneof("response")
+        part = getattr(op, name)
         parts.append(b"\n")
         if name == "response_range":
-            parts.append(pair_lines(part.kvs, is_hex=is_hex))
+            parts.append(format_key_values(part.kvs, is_hex=is_hex))
         elif name == "response_put":
-            parts.append(keys.put_lines(part, is_hex))
+            parts.append(keys.format_put_response(part, is_hex))
         else:
-            parts.append(keys.delete_lines(part, is_hex))
+            parts.append(keys.format_delete_response(part, is_hex))
     return b"".join(parts)

@@ -1,4 +1,4 @@
-"""``watch``, which prints changes to keys as they happen, or runs a command for each."""
+"""``run_watch``, which prints changes to keys as they happen, or runs a command for each."""
 
 from __future__ import annotations
 
@@ -8,163 +8,202 @@ import sys
 import threading
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.client.aio.changes import Changes
+from kvorum.client.aio.changes import WatchStream
 from kvorum.client.errors import Compacted, Error
-from kvorum.commands.tools.ctl.connection import raw
-from kvorum.commands.tools.ctl.failures import text_of
-from kvorum.commands.tools.ctl.show import check_format, pair_lines, plain, warn, write, write_json
-from kvorum.commands.tools.ctl.streams import ClusterConnections, run, run_program
+from kvorum.commands.tools.ctl.connection import encode_arg
+from kvorum.commands.tools.ctl.failures import format_error
+from kvorum.commands.tools.ctl.show import (
+    check_output_format,
+    format_key_values,
+    print_json,
+    print_stderr,
+    to_go_json_dict,
+    write_stdout,
+)
+from kvorum.commands.tools.ctl.streams import (
+    ClusterConnections,
+    run_subprocess,
+    run_with_connections,
+)
 from kvorum.commands.tools.ctl.words import split_words
-from kvorum.commands.tools.errors import BAD_ARGUMENTS, BAD_INPUT, INTERRUPTED, Failure, UsageError
-from kvorum.commands.tools.options import Invocation, parse
-from kvorum.commands.tools.output import as_text
+from kvorum.commands.tools.errors import (
+    EXIT_BAD_ARGS,
+    EXIT_BAD_INPUT,
+    EXIT_INTERRUPTED,
+    CommandError,
+    UsageError,
+)
+from kvorum.commands.tools.options import Invocation, parse_command_line
+from kvorum.commands.tools.output import decode_lossless
 from kvorum.common.gotext import quote
-from kvorum.common.keyranges import end_of
+from kvorum.common.keyranges import get_prefix_range_end
 from kvorum.common.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
-    from kvorum.client.spaces import Span
+    from kvorum.client.spaces import RequestRange
 
-_KINDS: Final = ("PUT", "DELETE")
-_ALL: Final = b"\0"
-
-
-def watch(call: Invocation) -> int:
-    check_format(call)
-    if call["interactive"]:
-        return run(call, lambda link: _interactive(call, link))
-    request = Request(call)
-    return run(call, lambda link: _read(call, request.changes(link), request))
+_EVENT_TYPES: Final = ("PUT", "DELETE")
+_ZERO_KEY: Final = b"\0"
 
 
-class Request:
+def run_watch(invocation: Invocation) -> int:
+    check_output_format(invocation)
+    if invocation["interactive"]:
+        return run_with_connections(
+            invocation, lambda connections: _run_interactive_watch(invocation, connections)
+        )
+    options = WatchOptions(invocation)
+    return run_with_connections(
+        invocation,
+        lambda connections: _print_watch_stream(
+            invocation, options.create_stream(connections), options
+        ),
+    )
+
+
+class WatchOptions:
     """The parameters of a watch. ``command`` is the part after ``--``, which runs for each
     change."""
 
-    def __init__(self, call: Invocation) -> None:
-        at = len(call.words) - max(call.behind, 0)
-        words, self.command = call.words[:at], call.words[at:]
-        variable = os.environ.get("ETCDCTL_WATCH_KEY", "")
+    def __init__(self, invocation: Invocation) -> None:
+        split = len(invocation.args) - max(invocation.trailing_count, 0)
+        words, self.command = invocation.args[:split], invocation.args[split:]
+        env_key = os.environ.get("ETCDCTL_WATCH_KEY", "")
         # As in etcdctl, it is an error if both a variable and the command line specify a key.
-        if words and variable:
-            raise Failure(
-                "bad number of arguments (found conflicting environment key)", BAD_ARGUMENTS
+        if words and env_key:
+            raise CommandError(
+                "bad number of arguments (found conflicting environment key)", EXIT_BAD_ARGS
             )
-        if variable:
+        if env_key:
             end = os.environ.get("ETCDCTL_WATCH_RANGE_END", "")
-            words = [variable, end] if end else [variable]
+            words = [env_key, end] if end else [env_key]
         if not words:
-            raise Failure("bad number of arguments", BAD_ARGUMENTS)
-        self.span = _span(words, prefix=call["prefix"])
-        self.start: int = call["rev"]
-        self.with_previous: bool = call["prev-kv"]
-        self.with_progress: bool = call["progress-notify"]
+            raise CommandError("bad number of arguments", EXIT_BAD_ARGS)
+        self.key_range = _parse_watch_range(words, prefix=invocation["prefix"])
+        self.start_revision: int = invocation["rev"]
+        self.with_previous: bool = invocation["prev-kv"]
+        self.with_progress: bool = invocation["progress-notify"]
 
-    def changes(self, link: ClusterConnections) -> Changes:
-        if self.start < 0:  # this is etcd's error; the client would not send such a request
-            raise _cancelled(Compacted("etcdserver: mvcc: required revision has been compacted"))
-        after = self.start - 1 if self.start else None
-        return Changes(
-            link.transport, link.view, self.span, after=after, previous=self.with_previous
+    def create_stream(self, connections: ClusterConnections) -> WatchStream:
+        if (
+            self.start_revision < 0
+        ):  # this is etcd's error; the client would not send such a request
+            raise _report_watch_canceled(
+                Compacted("etcdserver: mvcc: required revision has been compacted")
+            )
+        after = self.start_revision - 1 if self.start_revision else None
+        return WatchStream(
+            connections.transport,
+            connections.view,
+            self.key_range,
+            after=after,
+            previous=self.with_previous,
         )
 
 
-def _span(words: list[str], *, prefix: bool) -> Span:
-    key = raw(words[0])
+def _parse_watch_range(words: list[str], *, prefix: bool) -> RequestRange:
+    key = encode_arg(words[0])
     if prefix:
         if len(words) > 1:
-            raise Failure("`range_end` and `--prefix` are mutually exclusive", BAD_ARGUMENTS)
-        return key or _ALL, end_of(key)
-    return key or _ALL, raw(words[1]) if len(words) > 1 else b""
+            raise CommandError("`range_end` and `--prefix` are mutually exclusive", EXIT_BAD_ARGS)
+        return key or _ZERO_KEY, get_prefix_range_end(key)
+    return key or _ZERO_KEY, encode_arg(words[1]) if len(words) > 1 else b""
 
 
-async def _read(call: Invocation, changes: Changes, request: Request) -> int:
+async def _print_watch_stream(
+    invocation: Invocation, stream: WatchStream, options: WatchOptions
+) -> int:
     """Print the responses to a watch until it ends. The client resumes it after an outage."""
-    answers: list[pb.WatchResponse] = []
-    changes.on_answer = answers.append
+    responses: list[pb.WatchResponse] = []
+    stream.on_response = responses.append
     try:
         while True:
             # Progress notifications are only shown on request.
-            await changes.read()
-            for answer in answers:
-                if answer.events or request.with_progress or answer.watch_id < 0:
-                    _show(call, answer)
-                    await _run_for_each(request.command, answer)
-            answers.clear()
+            await stream.read()
+            for response in responses:
+                if response.events or options.with_progress or response.watch_id < 0:
+                    _print_watch_response(invocation, response)
+                    await _run_command_per_event(options.command, response)
+            responses.clear()
     except Error as error:
-        for answer in answers:
-            answer.ClearField("created")
-            answer.ClearField("cancel_reason")
-            _show(call, answer)
-        raise _cancelled(error) from None
+        for response in responses:
+            response.ClearField("created")
+            response.ClearField("cancel_reason")
+            _print_watch_response(invocation, response)
+        raise _report_watch_canceled(error) from None
 
 
-def _cancelled(error: Error) -> Failure:
-    message = error.message if isinstance(error, Compacted) else text_of(error)
-    warn(f"watch was canceled ({message})")
-    return Failure("watch is canceled by the server", INTERRUPTED)
+def _report_watch_canceled(error: Error) -> CommandError:
+    message = error.message if isinstance(error, Compacted) else format_error(error)
+    print_stderr(f"watch was canceled ({message})")
+    return CommandError("watch is canceled by the server", EXIT_INTERRUPTED)
 
 
-def _show(call: Invocation, answer: pb.WatchResponse) -> None:
-    name = call["write-out"]
+def _print_watch_response(invocation: Invocation, response: pb.WatchResponse) -> None:
+    output_format = invocation["write-out"]
     # etcdctl prints this line in each format, followed by the response.
-    if not answer.events and not answer.canceled:
-        write(f"progress notify: {answer.header.revision}\n")
-    if name == "json":
-        write_json(_go_names(answer))
-    elif name == "protobuf":
+    if not response.events and not response.canceled:
+        write_stdout(f"progress notify: {response.header.revision}\n")
+    if output_format == "json":
+        print_json(_watch_response_to_dict(response))
+    elif output_format == "protobuf":
         # etcdctl prints its client's version of a response, which does not contain the watch's ID.
-        answer.ClearField("watch_id")
-        write(answer.SerializeToString())
-    elif name == "fields":
-        from kvorum.commands.tools.ctl.fields import fields
+        response.ClearField("watch_id")
+        write_stdout(response.SerializeToString())
+    elif output_format == "fields":
+        from kvorum.commands.tools.ctl.fields import format_as_fields
 
-        write(fields(answer, is_hex=call["hex"]))
+        write_stdout(format_as_fields(response, is_hex=invocation["hex"]))
     else:
-        write(b"".join(_event_lines(event, call["hex"]) for event in answer.events))
+        write_stdout(
+            b"".join(_format_watch_event(event, invocation["hex"]) for event in response.events)
+        )
     sys.stdout.flush()
 
 
-def _go_names(answer: pb.WatchResponse) -> dict[str, Any]:
+def _watch_response_to_dict(response: pb.WatchResponse) -> dict[str, Any]:
     return {
-        "Header": plain(answer.header),
-        "Events": list(map(plain, answer.events)) or None,
-        "CompactRevision": answer.compact_revision,
-        "Canceled": answer.canceled,
-        "Created": answer.created,
-        "CancelReason": answer.cancel_reason,
+        "Header": to_go_json_dict(response.header),
+        "Events": list(map(to_go_json_dict, response.events)) or None,
+        "CompactRevision": response.compact_revision,
+        "Canceled": response.canceled,
+        "Created": response.created,
+        "CancelReason": response.cancel_reason,
     }
 
 
-def _event_lines(event: Any, is_hex: bool) -> bytes:
-    before = [event.prev_kv] if event.HasField("prev_kv") else []
-    return b"%s\n%s" % (_KINDS[event.type].encode(), pair_lines([*before, event.kv], is_hex=is_hex))
+def _format_watch_event(event: Any, is_hex: bool) -> bytes:
+    previous = [event.prev_kv] if event.HasField("prev_kv") else []
+    return b"%s\n%s" % (
+        _EVENT_TYPES[event.type].encode(),
+        format_key_values([*previous, event.kv], is_hex=is_hex),
+    )
 
 
-async def _run_for_each(command: list[str], answer: pb.WatchResponse) -> None:
+async def _run_command_per_event(command: list[str], response: pb.WatchResponse) -> None:
     """Run a command for each change. Its environment variables describe the change."""
     if not command:
         return
-    for event in answer.events:
+    for event in response.events:
         environ = {
-            "ETCD_WATCH_REVISION": str(answer.header.revision),
-            "ETCD_WATCH_EVENT_TYPE": quote(_KINDS[event.type]),
-            "ETCD_WATCH_KEY": quote(as_text(event.kv.key)),
-            "ETCD_WATCH_VALUE": quote(as_text(event.kv.value)),
+            "ETCD_WATCH_REVISION": str(response.header.revision),
+            "ETCD_WATCH_EVENT_TYPE": quote(_EVENT_TYPES[event.type]),
+            "ETCD_WATCH_KEY": quote(decode_lossless(event.kv.key)),
+            "ETCD_WATCH_VALUE": quote(decode_lossless(event.kv.value)),
         }
-        code = await run_program(command, environ)
+        code = await run_subprocess(command, environ)
         if code:
-            shown = " ".join(map(quote, command))
-            raise Failure(f"command [{shown}] error (exit status {code})")
+            quoted = " ".join(map(quote, command))
+            raise CommandError(f"command [{quoted}] error (exit status {code})")
 
 
 # --- watches that standard input asks for -------------------------------------------------------
 
 
-async def _interactive(call: Invocation, link: ClusterConnections) -> int:
+async def _run_interactive_watch(invocation: Invocation, connections: ClusterConnections) -> int:
     """Start a watch for each line of standard input. Stop when one of them or the input ends."""
-    lines = _input_lines()
-    watches: dict[asyncio.Future[Any], Changes] = {}
+    lines = _start_stdin_reader()
+    watches: dict[asyncio.Future[Any], WatchStream] = {}
     line = asyncio.ensure_future(lines.get())
     try:
         while True:
@@ -172,7 +211,7 @@ async def _interactive(call: Invocation, link: ClusterConnections) -> int:
             for done in [task for task in watches if task.done()]:
                 done.result()
             if line.done():
-                await _obey(call, link, line.result(), watches)
+                await _handle_interactive_line(invocation, connections, line.result(), watches)
                 line = asyncio.ensure_future(lines.get())
     finally:
         for task in (line, *watches):
@@ -180,50 +219,50 @@ async def _interactive(call: Invocation, link: ClusterConnections) -> int:
         await asyncio.gather(line, *watches, return_exceptions=True)
 
 
-async def _obey(
-    call: Invocation,
-    link: ClusterConnections,
+async def _handle_interactive_line(
+    invocation: Invocation,
+    connections: ClusterConnections,
     line: str | None,
-    watches: dict[asyncio.Future[Any], Changes],
+    watches: dict[asyncio.Future[Any], WatchStream],
 ) -> None:
     if line is None:
-        raise Failure("error reading watch request line: EOF", BAD_INPUT)
+        raise CommandError("error reading watch request line: EOF", EXIT_BAD_INPUT)
     words = split_words(line)
     if words == ["progress"]:
-        for changes in watches.values():
-            await changes.ask_progress()
+        for stream in watches.values():
+            await stream.request_progress()
         return
     if len(words) < 2 or words[0] != "watch":
         sys.stderr.write(f"Invalid command {line.strip()} (only support watch and progress)\n")
         return
-    request = _parse(call, words)
-    changes = request.changes(link)
-    watches[asyncio.ensure_future(_read(call, changes, request))] = changes
+    options = _parse_watch_command(invocation, words)
+    stream = options.create_stream(connections)
+    watches[asyncio.ensure_future(_print_watch_stream(invocation, stream, options))] = stream
     # Wait for the start, so that "progress" in the next line includes this watch.
-    await changes.start()
+    await stream.start()
 
 
-def _parse(call: Invocation, words: list[str]) -> Request:
+def _parse_watch_command(invocation: Invocation, words: list[str]) -> WatchOptions:
     try:
-        return Request(parse(call.path[0], words))
+        return WatchOptions(parse_command_line(invocation.path[0], words))
     except UsageError as error:
-        raise Failure(str(error), BAD_ARGUMENTS) from None
+        raise CommandError(str(error), EXIT_BAD_ARGS) from None
 
 
-def _input_lines() -> asyncio.Queue[str | None]:
+def _start_stdin_reader() -> asyncio.Queue[str | None]:
     """Return a queue with the lines of standard input as they arrive, followed by None. A thread
     reads them, because an event loop cannot wait for files. It may still be blocked in a read when
     the program exits."""
     lines: asyncio.Queue[str | None] = asyncio.Queue()
     loop = asyncio.get_running_loop()
 
-    def read() -> None:
-        begun = b""
+    def read_stdin() -> None:
+        partial_line = b""
         while data := os.read(sys.stdin.fileno(), 1 << 16):
-            *whole, begun = (begun + data).split(b"\n")
-            for line in whole:
+            *complete_lines, partial_line = (partial_line + data).split(b"\n")
+            for line in complete_lines:
                 loop.call_soon_threadsafe(lines.put_nowait, os.fsdecode(line))
         loop.call_soon_threadsafe(lines.put_nowait, None)
 
-    threading.Thread(target=read, daemon=True).start()
+    threading.Thread(target=read_stdin, daemon=True).start()
     return lines

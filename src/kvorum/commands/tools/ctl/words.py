@@ -6,49 +6,51 @@ import os
 import re
 from typing import Final
 
-from kvorum.commands.tools.errors import BAD_INPUT, Failure
+from kvorum.commands.tools.errors import EXIT_BAD_INPUT, CommandError
 from kvorum.common.gotext import ESCAPES
 
-QUOTED: Final = r'"(?:[^"\\]|\\.)*"|`[^`]*`'
+QUOTED_PATTERN: Final = r'"(?:[^"\\]|\\.)*"|`[^`]*`'
 """Matches a quoted string in Go's notation."""
-_WORD: Final = re.compile(r'"(?:[^"\\]|\\.)*"|\'[^\']*\'|[^\s"\']\S*')
-_SPACE: Final = re.compile(r"\s*")
-_ESCAPE: Final = re.compile(
+_WORD_PATTERN: Final = re.compile(r'"(?:[^"\\]|\\.)*"|\'[^\']*\'|[^\s"\']\S*')
+_SPACE_PATTERN: Final = re.compile(r"\s*")
+_ESCAPE_PATTERN: Final = re.compile(
     rb"\\(?:x([0-9a-fA-F]{2})|([0-3][0-7]{2})|u([0-9a-fA-F]{4})|U([0-9a-fA-F]{8})|(.))", re.DOTALL
 )
-_LETTERS: Final = {escape[1:].encode(): char.encode() for char, escape in ESCAPES.items()}
+_SIMPLE_ESCAPES: Final = {escape[1:].encode(): char.encode() for char, escape in ESCAPES.items()}
 
 
 def split_words(line: str) -> list[str]:
     """Return the words of a line. Go's escape sequences are replaced in double quotes, but not in
     single quotes."""
     words = []
-    at = len(line) - len(line.lstrip())
-    while at < len(line):
-        match = _WORD.match(line, at)
+    offset = len(line) - len(line.lstrip())
+    while offset < len(line):
+        match = _WORD_PATTERN.match(line, offset)
         if match is None:
-            raise Failure(f"missing closing quote: {line[at:]}", BAD_INPUT)
+            raise CommandError(f"missing closing quote: {line[offset:]}", EXIT_BAD_INPUT)
         word = match.group()
-        words.append(word[1:-1] if word[0] == "'" else unquote(word) if word[0] == '"' else word)
-        space = _SPACE.match(line, match.end())
-        at = space.end() if space else len(line)
+        words.append(
+            word[1:-1] if word[0] == "'" else unquote_go_string(word) if word[0] == '"' else word
+        )
+        space = _SPACE_PATTERN.match(line, match.end())
+        offset = space.end() if space else len(line)
     return words
 
 
-def unquote(text: str) -> str:
+def unquote_go_string(text: str) -> str:
     """Return the value of a quoted Go string. Raises Failure for an escape sequence that Go does
     not have."""
     if text[0] == "`":
         return text[1:-1]
-    return os.fsdecode(_ESCAPE.sub(_unescape, os.fsencode(text[1:-1])))
+    return os.fsdecode(_ESCAPE_PATTERN.sub(_decode_escape, os.fsencode(text[1:-1])))
 
 
-def _unescape(match: re.Match[bytes]) -> bytes:
-    pair, octal, short, long, letter = match.groups()
-    if pair or octal:
-        return bytes((int(pair, 16) if pair else int(octal, 8),))
+def _decode_escape(match: re.Match[bytes]) -> bytes:
+    hex_digits, octal, short, long, letter = match.groups()
+    if hex_digits or octal:
+        return bytes((int(hex_digits, 16) if hex_digits else int(octal, 8),))
     if short or long:
         return chr(int(short or long, 16)).encode()
-    if letter not in _LETTERS:
-        raise Failure(f"unknown escape sequence: {os.fsdecode(match.group())}", BAD_INPUT)
-    return _LETTERS[letter]
+    if letter not in _SIMPLE_ESCAPES:
+        raise CommandError(f"unknown escape sequence: {os.fsdecode(match.group())}", EXIT_BAD_INPUT)
+    return _SIMPLE_ESCAPES[letter]

@@ -11,45 +11,49 @@ from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
-from kvorum.commands.tools.utl.files import patiently
+from kvorum.commands.tools.utl.files import retry_while_locked
 from kvorum.common.bolt.reader import BoltFile
 from kvorum.common.directories import durable_rename
-from kvorum.common.types import Item
-from kvorum.member.backend import Bucket, CorruptError, LockedError
+from kvorum.common.types import KeyValuePair
+from kvorum.member.backend import Bucket, CorruptDatabaseError, DatabaseLockedError
 from kvorum.member.backend.bulk import write_database
-from kvorum.member.backend.check import check_file
+from kvorum.member.backend.check import check_file_integrity
 from kvorum.member.backend.database import LOCK_SUFFIX, BucketWrites, Database
-from kvorum.member.backend.foreign import foreign_view
-from kvorum.member.backend.image import image_size, is_image
+from kvorum.member.backend.foreign import open_readonly_view
+from kvorum.member.backend.image import is_lmdb_file, read_lmdb_file_size
 from kvorum.member.backend.view import DatabaseView
-from kvorum.member.snap.bolt_edit import change_bolt
+from kvorum.member.snap.bolt_edit import update_bolt_buckets
 from kvorum.member.snap.bolt_view import BoltView
-from kvorum.member.snap.convert import convert_bolt, remove_partial, write_bolt
+from kvorum.member.snap.convert import (
+    convert_bolt_to_backend,
+    export_view_to_bolt,
+    remove_partial_database,
+)
 from kvorum.member.snap.snapshotter import TEMPORARY_PREFIX
 
-_CHUNK = 2000
+_CHUNK_RECORDS = 2000
 """The number of records that are copied at a time."""
 
 
-class AnyDatabase(NamedTuple):
+class SourceDatabase(NamedTuple):
     """An open database. ``size`` is in bytes and includes free pages.
 
-    If ``view`` differs from the contents of the file at ``path``, ``newest`` is its newest
+    If ``view`` differs from the contents of the file at ``path``, ``newest_revision`` is its newest
     revision.
     """
 
     path: Path
-    is_etcds: bool
+    is_bolt: bool
     size: int
     view: DatabaseView
-    newest: int = 0
+    newest_revision: int = 0
 
-    def content(self, bucket: str) -> dict[bytes, bytes]:
+    def read_bucket(self, bucket: str) -> dict[bytes, bytes]:
         """Return all records of a small bucket."""
-        return dict(chain.from_iterable(self.view.chunks(bucket, _CHUNK)))
+        return dict(chain.from_iterable(self.view.chunks(bucket, _CHUNK_RECORDS)))
 
 
-class MetaRecords:
+class MetaBucketBuffer:
     """The metadata of a database, and pending changes to it."""
 
     def __init__(self, content: dict[bytes, bytes]) -> None:
@@ -70,99 +74,105 @@ class MetaRecords:
 
 
 @contextmanager
-def open_source(path: Path, timeout: float) -> Iterator[AnyDatabase]:
+def open_database_readonly(path: Path, timeout: float) -> Iterator[SourceDatabase]:
     """Open a database of etcd or Kvorum for reading, with a lock that prevents writes.
 
     Raises BoltError, BackendError or OSError if the database is damaged, cannot be read, or is in
     use for longer than ``timeout`` seconds.
     """
-    if is_image(path):
-        with _shared_lock(path, timeout):
+    if is_lmdb_file(path):
+        with _hold_shared_lock(path, timeout):
             try:
-                check_file(path, records=True)
-            except CorruptError as error:
-                raise CorruptError(f"the database {path} is damaged: {error}") from error
-            size = image_size(path)
-            with foreign_view(path, size, lock=False) as view:
-                yield AnyDatabase(path, False, size, view)
+                check_file_integrity(path, check_records=True)
+            except CorruptDatabaseError as error:
+                raise CorruptDatabaseError(f"the database {path} is damaged: {error}") from error
+            size = read_lmdb_file_size(path)
+            with open_readonly_view(path, size, lock=False) as view:
+                yield SourceDatabase(path, False, size, view)
     else:
-        with patiently(lambda: BoltFile(path), timeout) as file:
-            yield AnyDatabase(path, True, file.db_size, BoltView(file))
+        with retry_while_locked(lambda: BoltFile(path), timeout) as file:
+            yield SourceDatabase(path, True, file.db_size, BoltView(file))
 
 
 @contextmanager
-def _shared_lock(path: Path, timeout: float) -> Iterator[None]:
+def _hold_shared_lock(path: Path, timeout: float) -> Iterator[None]:
     """Hold a lock that several readers can share. Members hold an exclusive lock on their
     database."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        patiently(lambda: _lock_shared(path, fd), timeout)
+        retry_while_locked(lambda: _try_shared_flock(path, fd), timeout)
         yield
     finally:
         os.close(fd)
 
 
-def _lock_shared(path: Path, fd: int) -> None:
+def _try_shared_flock(path: Path, fd: int) -> None:
     try:
         fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
-        raise LockedError(f"the database {path} is in use by another process") from None
+        raise DatabaseLockedError(f"the database {path} is in use by another process") from None
 
 
-More = Mapping[Bucket, list[Item]]
+ExtraRecords = Mapping[Bucket, list[KeyValuePair]]
 """Records to append to each bucket."""
 
 
-def copy(source: AnyDatabase, target: Path, *, to_etcd: bool, more: More | None = None) -> None:
+def copy_database(
+    source: SourceDatabase, target: Path, *, to_etcd: bool, extra: ExtraRecords | None = None
+) -> None:
     """Copy a database to a new file, in the format of etcd or Kvorum. If this fails, an incomplete
     file remains."""
-    if source.is_etcds and to_etcd and not more and not source.newest:
+    if source.is_bolt and to_etcd and not extra and not source.newest_revision:
         shutil.copyfile(source.path, target)
         # Other users may be able to read a backup, but not a member's database.
         target.chmod(0o600)
         # Remove the checksum at the end of a backup.
         os.truncate(target, source.size)
     else:
-        rewrite(source, target, to_etcd=to_etcd, more=more)
+        copy_defragmented(source, target, to_etcd=to_etcd, extra=extra)
 
 
-def rewrite(source: AnyDatabase, target: Path, *, to_etcd: bool, more: More | None = None) -> None:
-    """Copy a database like `copy`, but without its free pages."""
+def copy_defragmented(
+    source: SourceDatabase, target: Path, *, to_etcd: bool, extra: ExtraRecords | None = None
+) -> None:
+    """Copy a database like `copy_database`, but without its free pages."""
     if to_etcd:
-        write_bolt(source.view, target, more)
-    elif source.is_etcds and not more and not source.newest:
-        convert_bolt(source.path, target)
+        export_view_to_bolt(source.view, target, extra)
+    elif source.is_bolt and not extra and not source.newest_revision:
+        convert_bolt_to_backend(source.path, target)
     else:
-        write_database(target, _batches(source.view, more or {}))
+        write_database(target, _iter_record_batches(source.view, extra or {}))
 
 
-def _batches(view: DatabaseView, more: More) -> Iterator[tuple[Bucket, list[Item]]]:
+def _iter_record_batches(
+    view: DatabaseView, extra: ExtraRecords
+) -> Iterator[tuple[Bucket, list[KeyValuePair]]]:
     for bucket in Bucket:
-        for chunk in view.chunks(bucket, _CHUNK):
+        for chunk in view.chunks(bucket, _CHUNK_RECORDS):
             yield bucket, chunk
-        yield bucket, more.get(bucket, [])
+        yield bucket, extra.get(bucket, [])
 
 
 @contextmanager
-def replacing(path: Path) -> Iterator[Path]:
+def replace_atomically(path: Path) -> Iterator[Path]:
     """Return the path for a new file. At the end, it replaces the file at ``path``; after an error,
     it is deleted."""
     # Members delete files with such names when they start.
-    unfinished = path.with_name(f"{TEMPORARY_PREFIX}-{path.name}")
-    remove_partial(unfinished)
+    temp_path = path.with_name(f"{TEMPORARY_PREFIX}-{path.name}")
+    remove_partial_database(temp_path)
     try:
-        yield unfinished
-        durable_rename(unfinished, path)
+        yield temp_path
+        durable_rename(temp_path, path)
     except BaseException:
-        remove_partial(unfinished)
+        remove_partial_database(temp_path)
         raise
 
 
-def change(path: Path, changes: Mapping[Bucket, BucketWrites]) -> None:
+def update_buckets(path: Path, changes: Mapping[Bucket, BucketWrites]) -> None:
     """Change small buckets of a database in place, in one transaction. Raises BoltError,
     BackendError."""
-    if not is_image(path):
-        change_bolt(path, changes)
+    if not is_lmdb_file(path):
+        update_bolt_buckets(path, changes)
         return
     database = Database(path)
     try:

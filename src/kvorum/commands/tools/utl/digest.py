@@ -7,43 +7,43 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, Self
 
-from kvorum.commands.tools.errors import Failure
+from kvorum.commands.tools.errors import CommandError
 
-SIZE: Final = 32
-_SECTOR: Final = 512
+DIGEST_BYTES: Final = 32
+_SECTOR_BYTES: Final = 512
 """The size of a database is a multiple of this, so a file's size shows whether it has a
 checksum."""
-_PIECE: Final = 1 << 20
+_READ_CHUNK_BYTES: Final = 1 << 20
 
 
 def has_digest(path: Path) -> bool:
-    return path.stat().st_size % _SECTOR == SIZE
+    return path.stat().st_size % _SECTOR_BYTES == DIGEST_BYTES
 
 
-class Digest:
+class SnapshotDigestVerifier:
     """Computes the checksum of a backup in a thread, while the file is read for other purposes. If
-    ``needed`` is False (--skip-hash-check), nothing is checked.
+    ``required`` is False (--skip-hash-check), nothing is checked.
 
     Raises Failure immediately if a checksum is needed and the file has none.
     """
 
-    def __init__(self, path: Path, *, needed: bool) -> None:
+    def __init__(self, path: Path, *, required: bool) -> None:
         self._path = path
-        self._length = path.stat().st_size - SIZE
+        self._length = path.stat().st_size - DIGEST_BYTES
         self._stopped = False
-        self._pool = ThreadPoolExecutor(1) if needed else None
+        self._pool = ThreadPoolExecutor(1) if required else None
         self._computed: Future[bytes] | None = None
-        if needed and not has_digest(path):
-            raise Failure("snapshot missing hash but --skip-hash-check=false")
+        if required and not has_digest(path):
+            raise CommandError("snapshot missing hash but --skip-hash-check=false")
 
-    def _compute(self) -> bytes:
+    def _compute_sha256(self) -> bytes:
         digest = hashlib.sha256()
-        left = self._length
+        remaining = self._length
         with self._path.open("rb") as file:
             # Stop early if the other work has failed.
-            while not self._stopped and (piece := file.read(min(_PIECE, left))):
-                digest.update(piece)
-                left -= len(piece)
+            while not self._stopped and (chunk := file.read(min(_READ_CHUNK_BYTES, remaining))):
+                digest.update(chunk)
+                remaining -= len(chunk)
         return digest.digest()
 
     def check(self) -> None:
@@ -55,14 +55,14 @@ class Digest:
             file.seek(self._length)
             stored = file.read()
         if stored != computed:
-            raise Failure(
+            raise CommandError(
                 f"expected sha256 {stored.hex()}, got {computed.hex()}: the backup is damaged. To"
                 " see what can still be read, run `kvorumutl verify` on it"
             )
 
     def __enter__(self) -> Self:
         if self._pool is not None:
-            self._computed = self._pool.submit(self._compute)
+            self._computed = self._pool.submit(self._compute_sha256)
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -7,40 +7,42 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from kvorum.commands.tools.errors import BAD_ARGUMENTS, Failure
-from kvorum.commands.tools.keyfiles import check_kind, write_keys
+from kvorum.commands.tools.errors import EXIT_BAD_ARGS, CommandError
+from kvorum.commands.tools.keyfiles import check_export_format, export_key_values
 from kvorum.commands.tools.options import Invocation
-from kvorum.commands.tools.output import as_bytes
-from kvorum.commands.tools.utl.databases import open_source
-from kvorum.commands.tools.utl.files import database_at, reported
+from kvorum.commands.tools.output import encode_lossless
+from kvorum.commands.tools.utl.databases import open_database_readonly
+from kvorum.commands.tools.utl.files import resolve_database_path, translate_file_errors
 from kvorum.common.pb import mvccpb
 from kvorum.member.backend.view import DatabaseView
-from kvorum.member.mvcc.at_rest import live
+from kvorum.member.mvcc.at_rest import read_live_records
 
 
-def run(call: Invocation) -> int:
-    if not 1 <= len(call.words) <= 2:
-        raise Failure(
+def run_export(invocation: Invocation) -> int:
+    if not 1 <= len(invocation.args) <= 2:
+        raise CommandError(
             "export takes one file, directory or archive and, optionally, one key prefix",
-            BAD_ARGUMENTS,
+            EXIT_BAD_ARGS,
         )
-    check_kind(call["as"])
-    prefix = as_bytes(call.words[1]) if len(call.words) > 1 else b""
-    with reported(), _opened(call, prefix) as view:
-        pairs = map(mvccpb.KeyValue.FromString, live(view, prefix).values())
-        return write_keys(call, prefix, pairs)
+    check_export_format(invocation["as"])
+    prefix = encode_lossless(invocation.args[1]) if len(invocation.args) > 1 else b""
+    with translate_file_errors(), _open_export_source(invocation, prefix) as view:
+        pairs = map(mvccpb.KeyValue.FromString, read_live_records(view, prefix).values())
+        return export_key_values(invocation, prefix, pairs)
 
 
 @contextmanager
-def _opened(call: Invocation, prefix: bytes) -> Iterator[DatabaseView]:
-    if "://" not in call.words[0]:
-        if call["at"]:
-            raise Failure("--at requires an archive: files have only one state", BAD_ARGUMENTS)
-        with open_source(database_at(Path(call.words[0])), call["timeout"]) as source:
+def _open_export_source(invocation: Invocation, prefix: bytes) -> Iterator[DatabaseView]:
+    if "://" not in invocation.args[0]:
+        if invocation["at"]:
+            raise CommandError("--at requires an archive: files have only one state", EXIT_BAD_ARGS)
+        with open_database_readonly(
+            resolve_database_path(Path(invocation.args[0])), invocation["timeout"]
+        ) as source:
             yield source.view
         return
     # Imported here because this takes long, and few commands read an archive.
-    from kvorum.commands.tools.archives import open_moment
+    from kvorum.commands.tools.archives import open_archive_at_revision
 
-    with open_moment(call.words[0], call, prefix) as (_, view):
+    with open_archive_at_revision(invocation.args[0], invocation, prefix) as (_, view):
         yield view

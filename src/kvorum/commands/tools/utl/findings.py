@@ -5,36 +5,38 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-SHOWN: Final = 20
+MAX_LISTED_PROBLEMS: Final = 20
 """The maximum number of damaged places that are listed individually."""
 
 
-class Findings:
+class VerifyFindings:
     """The contents of ``path``, the damage in it, and the data that is lost."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.holds = ""
-        self._damage: list[str] = []
-        self._lost: list[str] = []
-        self._more = 0
+        self.summary = ""
+        self._problems: list[str] = []
+        self._lost_data: list[str] = []
+        self._omitted_count = 0
 
-    def add(self, damage: str, lost: str) -> None:
-        if len(self._damage) < SHOWN:
-            self._damage.append(damage)
-            self._lost.append(lost)
+    def add_problem(self, problem: str, lost: str) -> None:
+        if len(self._problems) < MAX_LISTED_PROBLEMS:
+            self._problems.append(problem)
+            self._lost_data.append(lost)
         else:
-            self._more += 1
+            self._omitted_count += 1
 
     @property
-    def is_sound(self) -> bool:
-        return not self._damage
+    def is_intact(self) -> bool:
+        return not self._problems
 
     @property
-    def damage(self) -> list[str]:
-        return self._damage + ([f"{self._more} other places"] if self._more else [])
+    def problems(self) -> list[str]:
+        return self._problems + (
+            [f"{self._omitted_count} other places"] if self._omitted_count else []
+        )
 
     @property
-    def lost(self) -> list[str]:
+    def lost_data(self) -> list[str]:
         """The lost data without duplicates, in the order in which it was found."""
-        return list(dict.fromkeys(text for text in self._lost if text))
+        return list(dict.fromkeys(text for text in self._lost_data if text))

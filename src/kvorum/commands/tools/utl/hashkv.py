@@ -4,41 +4,43 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvorum.commands.tools.errors import Failure, UsageError
+from kvorum.commands.tools.errors import CommandError, UsageError
 from kvorum.commands.tools.options import Invocation
-from kvorum.commands.tools.utl.databases import open_source
-from kvorum.commands.tools.utl.files import database_at, reported
-from kvorum.commands.tools.utl.printing import Fact, check_format, show
+from kvorum.commands.tools.utl.databases import open_database_readonly
+from kvorum.commands.tools.utl.files import resolve_database_path, translate_file_errors
+from kvorum.commands.tools.utl.printing import OutputField, check_output_format, print_fields
 from kvorum.member.backend.view import DatabaseView
-from kvorum.member.mvcc.at_rest import compacted, hash_at, last_revision
+from kvorum.member.mvcc.at_rest import hash_at_revision, read_compact_revision, read_last_revision
 from kvorum.member.mvcc.hash import KeyValueHash
 
 
-def run(call: Invocation) -> int:
-    if len(call.words) != 1:
-        raise UsageError(f"accepts 1 arg(s), received {len(call.words)}")
-    check_format(call["write-out"])
-    path = database_at(Path(call.words[0]))
-    with reported(), open_source(path, call["timeout"]) as source:
-        found = _hash(source.view, call["rev"])
-    show(
+def run_hashkv(invocation: Invocation) -> int:
+    if len(invocation.args) != 1:
+        raise UsageError(f"accepts 1 arg(s), received {len(invocation.args)}")
+    check_output_format(invocation["write-out"])
+    path = resolve_database_path(Path(invocation.args[0]))
+    with translate_file_errors(), open_database_readonly(path, invocation["timeout"]) as source:
+        result = _compute_kv_hash(source.view, invocation["rev"])
+    print_fields(
         [
-            Fact("Hash", "hash", "hash", found.hash),
-            Fact("Hash revision", "hashRevision", "hash revision", found.rev),
-            Fact("Compact revision", "compactRevision", "compact revision", found.compact_rev),
+            OutputField("Hash", "hash", "hash", result.hash),
+            OutputField("Hash revision", "hashRevision", "hash revision", result.rev),
+            OutputField(
+                "Compact revision", "compactRevision", "compact revision", result.compact_rev
+            ),
         ],
-        call["write-out"],
+        invocation["write-out"],
     )
     return 0
 
 
-def _hash(view: DatabaseView, asked: int) -> KeyValueHash:
-    """Return the hash at the revision ``asked``; 0 means the newest one."""
-    compact_rev = compacted(view)
+def _compute_kv_hash(view: DatabaseView, revision: int) -> KeyValueHash:
+    """Return the hash at the revision ``revision``; 0 means the newest one."""
+    compact_rev = read_compact_revision(view)
     # An empty store is at revision 1.
-    newest = max(1, compact_rev, last_revision(view))
-    if 0 < asked < compact_rev:
-        raise Failure("mvcc: required revision has been compacted")
-    if asked > newest:
-        raise Failure("mvcc: required revision is a future revision")
-    return hash_at(view, asked or newest, compact_rev)
+    newest = max(1, compact_rev, read_last_revision(view))
+    if 0 < revision < compact_rev:
+        raise CommandError("mvcc: required revision has been compacted")
+    if revision > newest:
+        raise CommandError("mvcc: required revision is a future revision")
+    return hash_at_revision(view, revision or newest, compact_rev)

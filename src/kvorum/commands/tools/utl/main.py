@@ -8,13 +8,13 @@ from typing import Final
 from kvorum.commands.tools import program
 from kvorum.commands.tools.options import BOOL, DURATION, INT, STRING, UINT, Command, Flag
 
-DATA_DIR: Final = Flag(
+DATA_DIR_FLAG: Final = Flag(
     "data-dir", STRING, "data directory of a stopped etcd or Kvorum member", required=True
 )
-LOCAL_URL: Final = "http://localhost:2380"
-MAP_SIZE: Final = 10 << 30
+DEFAULT_PEER_URL: Final = "http://localhost:2380"
+DEFAULT_MMAP_BYTES: Final = 10 << 30
 
-RESTORE: Final = Command(
+SNAPSHOT_RESTORE_COMMAND: Final = Command(
     "restore FILE",
     "Create the data directory for a member of a new cluster from a backup file",
     ".utl.restore:run",
@@ -25,7 +25,7 @@ RESTORE: Final = Command(
         "initial-cluster",
         STRING,
         "all members of the new cluster, as name=peerURL pairs separated by commas",
-        default=f"default={LOCAL_URL}",
+        default=f"default={DEFAULT_PEER_URL}",
     ),
     Flag(
         "initial-cluster-token", STRING, "unique token of the new cluster", default="etcd-cluster"
@@ -34,7 +34,7 @@ RESTORE: Final = Command(
         "initial-advertise-peer-urls",
         STRING,
         "peer URLs of this member, separated by commas",
-        default=LOCAL_URL,
+        default=DEFAULT_PEER_URL,
     ),
     Flag(
         "skip-hash-check",
@@ -49,7 +49,7 @@ RESTORE: Final = Command(
         "initial-memory-map-size",
         UINT,
         "accepted for compatibility with etcdutl, but ignored",
-        default=MAP_SIZE,
+        default=DEFAULT_MMAP_BYTES,
     ),
     Flag(
         "to-etcd",
@@ -58,19 +58,19 @@ RESTORE: Final = Command(
     ),
 )
 
-_OF_ARCHIVES: Final = (
+_POINT_IN_TIME_FLAGS: Final = (
     Flag("at", STRING, "revision or UTC time, such as '2026-12-20 10:41:05' (default: the newest)"),
     *program.ARCHIVE_FLAGS,
 )
-_NOT_FOR_ARCHIVES: Final = frozenset(
+_SNAPSHOT_ONLY_FLAGS: Final = frozenset(
     ("bump-revision", "initial-memory-map-size", "mark-compacted", "skip-hash-check")
 )
 
-RECOVER: Final = Command(
+ARCHIVE_RESTORE_COMMAND: Final = Command(
     "restore ARCHIVE",
     "Create the data directory for a member of a new cluster from continuous backups",
     ".utl.recover:run",
-    *_OF_ARCHIVES,
+    *_POINT_IN_TIME_FLAGS,
     Flag("prefix", STRING, "only restore keys that start with this prefix"),
     Flag(
         "bump-revision",
@@ -80,31 +80,31 @@ RECOVER: Final = Command(
         default=1_000_000_000,
     ),
     Flag("yes", BOOL, "do not ask for confirmation"),
-    *(flag for flag in RESTORE.flags if flag.name not in _NOT_FOR_ARCHIVES),
+    *(flag for flag in SNAPSHOT_RESTORE_COMMAND.flags if flag.name not in _SNAPSHOT_ONLY_FLAGS),
 )
 
-EXPORT: Final = Command(
+EXPORT_COMMAND: Final = Command(
     "export FILE|DIRECTORY|ARCHIVE [prefix]",
     "Print the keys of a backup or of a stopped member as JSON or YAML",
     ".utl.export:run",
-    *_OF_ARCHIVES,
-    *program.KEY_FILE_FLAGS,
+    *_POINT_IN_TIME_FLAGS,
+    *program.EXPORT_FLAGS,
 )
 
-MIGRATE: Final = Command(
+MIGRATE_COMMAND: Final = Command(
     "migrate",
     "Prepare a stopped member's data directory for another release, or for etcd",
     ".utl.migrate:run",
-    DATA_DIR,
+    DATA_DIR_FLAG,
     Flag("target-version", STRING, "release that will use the data, as X.Y; at least 3.5"),
     Flag("force", BOOL, "set the version even if the data is not compatible with it"),
     Flag("to-etcd", BOOL, "convert the database from Kvorum's format to etcd's"),
 )
 
-TOOL: Final = Command(
+ROOT_COMMAND: Final = Command(
     "kvorumutl",
     "Work on backups and data directories of etcd and of Kvorum.",
-    shared=[
+    shared_flags=[
         Flag(
             "write-out",
             STRING,
@@ -126,9 +126,9 @@ TOOL: Final = Command(
             "defrag",
             "Release unused space in the database of a stopped member",
             ".utl.defrag:run",
-            DATA_DIR,
+            DATA_DIR_FLAG,
         ),
-        EXPORT,
+        EXPORT_COMMAND,
         Command(
             "hashkv FILE|DIRECTORY",
             "Show the hash of all keys and their history, which members compare",
@@ -136,13 +136,13 @@ TOOL: Final = Command(
             Flag("rev", INT, "last revision to include (default: the newest)"),
         ),
         program.HELP_COMMAND,
-        MIGRATE,
-        RECOVER,
+        MIGRATE_COMMAND,
+        ARCHIVE_RESTORE_COMMAND,
         Command(
             "snapshot",
             "Inspect and restore backup files",
             commands=[
-                RESTORE,
+                SNAPSHOT_RESTORE_COMMAND,
                 Command(
                     "status FILE|DIRECTORY",
                     "Show the hash, revision, number of keys, size and version of a backup",
@@ -175,7 +175,7 @@ TOOL: Final = Command(
 def main() -> int:
     # The garbage collector would repeatedly scan millions of records and find nothing.
     gc.disable()
-    return program.main(TOOL)
+    return program.main(ROOT_COMMAND)
 
 
 if __name__ == "__main__":

@@ -5,39 +5,39 @@ from __future__ import annotations
 import sys
 from typing import NamedTuple
 
-from kvorum.commands.tools.errors import UNSUPPORTED, Failure
-from kvorum.commands.tools.output import to_json
-from kvorum.commands.tools.table import table
-from kvorum.common.stdio import shown_lines
+from kvorum.commands.tools.errors import EXIT_UNSUPPORTED, CommandError
+from kvorum.commands.tools.output import to_go_json
+from kvorum.commands.tools.table import format_table
+from kvorum.common.stdio import escape_lines_for_terminal
 
 
-class Fact(NamedTuple):
-    """A value with its name in each format. ``shown`` is the value in a readable form, if that
+class OutputField(NamedTuple):
+    """A value with its name in each format. ``display_value`` is the value in a readable form, if that
     differs."""
 
-    field: str
+    label: str
     json_name: str
     column: str
     value: int | str
-    shown: str = ""
+    display_value: str = ""
 
 
-def check_format(name: str) -> None:
+def check_output_format(name: str) -> None:
     """Raise Failure for an unknown format, before any work is done."""
     if name == "protobuf":
-        raise Failure("protobuf not supported as output format", UNSUPPORTED)
+        raise CommandError("protobuf not supported as output format", EXIT_UNSUPPORTED)
     if name not in ("simple", "fields", "json", "table"):
-        raise Failure("unsupported output format", UNSUPPORTED)
+        raise CommandError("unsupported output format", EXIT_UNSUPPORTED)
 
 
-def show(facts: list[Fact], form: str) -> None:
-    shown = [fact.shown or str(fact.value) for fact in facts]
-    if form == "json":
-        text = to_json({fact.json_name: fact.value for fact in facts}) + "\n"
-    elif form == "fields":
-        text = "".join(f'"{fact.field}" : {fact.value}\n' for fact in facts)
-    elif form == "table":
-        text = table([fact.column for fact in facts], [shown])
+def print_fields(fields: list[OutputField], output_format: str) -> None:
+    cells = [field.display_value or str(field.value) for field in fields]
+    if output_format == "json":
+        text = to_go_json({field.json_name: field.value for field in fields}) + "\n"
+    elif output_format == "fields":
+        text = "".join(f'"{field.label}" : {field.value}\n' for field in fields)
+    elif output_format == "table":
+        text = format_table([field.column for field in fields], [cells])
     else:
-        text = ", ".join(shown) + "\n"
-    sys.stdout.write(shown_lines(text))
+        text = ", ".join(cells) + "\n"
+    sys.stdout.write(escape_lines_for_terminal(text))

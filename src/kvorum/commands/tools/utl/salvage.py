@@ -9,84 +9,94 @@ from pathlib import Path
 
 import lmdb
 
-from kvorum.commands.tools.errors import Failure, UsageError
+from kvorum.commands.tools.errors import CommandError, UsageError
 from kvorum.commands.tools.options import Invocation
-from kvorum.commands.tools.utl.files import check_exists, reported, snap_folder
+from kvorum.commands.tools.utl.files import check_exists, get_snap_dir, translate_file_errors
 from kvorum.common.types import MemberID
-from kvorum.member.backend import FILE_NAME, Backend, Bucket, CorruptError
-from kvorum.member.backend.check import CorruptRecords, check_file
-from kvorum.member.backend.sums import SIZE, is_sound
+from kvorum.member.backend import DB_FILE_NAME, Backend, Bucket, CorruptDatabaseError
+from kvorum.member.backend.check import RecordChecksumError, check_file_integrity
+from kvorum.member.backend.sums import CHECKSUM_BYTES, checksum_matches
 from kvorum.member.membership import RaftCluster
-from kvorum.member.mvcc.integrity import damaged_revisions
+from kvorum.member.mvcc.integrity import list_corrupt_revisions
 from kvorum.member.mvcc.reading import StoreReader
-from kvorum.member.mvcc.revision import SCHEDULED, main_of, rev_key
-from kvorum.member.server.repair.manifest import Fault, Manifest
+from kvorum.member.mvcc.revision import SCHEDULED_COMPACT_KEY, encode_rev_key, main_revision
+from kvorum.member.server.repair.manifest import DataDirManifest, StorageFault
 from kvorum.member.server.repair.replace_db import write_records
 
-KEPT_SUFFIX = ".before-salvage"
+BACKUP_SUFFIX = ".before-salvage"
 
 
-def run(call: Invocation) -> int:
-    if not call["data-dir"]:
+def run_salvage(invocation: Invocation) -> int:
+    if not invocation["data-dir"]:
         raise UsageError('required flag(s) "data-dir" not set')
-    path = snap_folder(Path(call["data-dir"])) / FILE_NAME
+    path = get_snap_dir(Path(invocation["data-dir"])) / DB_FILE_NAME
     check_exists(path)
-    with reported():
-        manifest = Manifest(path.parent.parent)
-        is_damaged = _has_damaged_records(path)
-        if call["from"] and is_damaged:
-            result = _copy_records(path, Path(call["from"]))
+    with translate_file_errors():
+        manifest = DataDirManifest(path.parent.parent)
+        is_corrupt = _has_corrupt_records(path)
+        if invocation["from"] and is_corrupt:
+            result = _repair_records_from(path, Path(invocation["from"]))
         else:
-            result = (_drop_records if is_damaged else _accept_records)(path, manifest)
+            result = (_drop_corrupt_records if is_corrupt else _discard_suspect_index)(
+                path, manifest
+            )
         # Copies do not make a suspect index right, so accepting that takes another run.
-        if manifest.facts.fault == Fault.SUSPECT and not (call["from"] and is_damaged):
-            manifest.update(fault=Fault.NONE, last_scrub=0.0)
+        if manifest.data.fault == StorageFault.SUSPECT and not (invocation["from"] and is_corrupt):
+            manifest.update(fault=StorageFault.NONE, last_scrub=0.0)
     sys.stdout.write(f"{result}\n")
     return 0
 
 
-def _has_damaged_records(path: Path) -> bool:
+def _has_corrupt_records(path: Path) -> bool:
     try:
-        check_file(path, records=True)
-    except CorruptRecords:
+        check_file_integrity(path, check_records=True)
+    except RecordChecksumError:
         return True
-    except CorruptError as error:
-        raise Failure(f"{path} cannot be salvaged, because {error}. Restore a backup") from error
+    except CorruptDatabaseError as error:
+        raise CommandError(
+            f"{path} cannot be salvaged, because {error}. Restore a backup"
+        ) from error
     return False
 
 
-def _accept_records(path: Path, manifest: Manifest) -> str:
+def _discard_suspect_index(path: Path, manifest: DataDirManifest) -> str:
     """Delete an index that may be wrong, and return a summary."""
-    if manifest.facts.fault != Fault.SUSPECT:
+    if manifest.data.fault != StorageFault.SUSPECT:
         return f"{path} has no damaged records. Nothing was changed."
     with closing(Backend(path)) as backend:
-        backend.derived.remove()
+        backend.index_file.remove()
     return "The records are used as they are. You can start the member again."
 
 
-def _copy_records(path: Path, source: Path) -> str:
+def _repair_records_from(path: Path, source: Path) -> str:
     """Replace the damaged records that are intact in ``source``, and return a summary."""
     check_exists(source)
     with closing(Backend(path)) as backend:
-        damaged = damaged_revisions(backend)
-    own, theirs = _stored_records(path, damaged), _stored_records(source, damaged)
+        corrupt = list_corrupt_revisions(backend)
+    local_records, source_records = (
+        _read_raw_records(path, corrupt),
+        _read_raw_records(source, corrupt),
+    )
     # Either the record or its checksum must match, or the source may be from another cluster.
     copies = {
-        rev: copy[:-SIZE]
-        for rev, copy in theirs.items()
-        if is_sound(rev, copy)
-        and (copy[-SIZE:] == own[rev][-SIZE:] or copy[:-SIZE] == own[rev][:-SIZE])
+        rev: copy[:-CHECKSUM_BYTES]
+        for rev, copy in source_records.items()
+        if checksum_matches(rev, copy)
+        and (
+            copy[-CHECKSUM_BYTES:] == local_records[rev][-CHECKSUM_BYTES:]
+            or copy[:-CHECKSUM_BYTES] == local_records[rev][:-CHECKSUM_BYTES]
+        )
     }
     write_records(path, copies)
-    if missing := [rev for rev in damaged if rev not in copies]:
-        raise Failure(
-            f"{source} has no intact copy of these revisions: {_listed(missing)}. Try the database"
+    if missing := [rev for rev in corrupt if rev not in copies]:
+        raise CommandError(
+            f"{source} has no intact copy of these revisions: {_format_revisions(missing)}. Try the database"
             " of another member"
         )
-    return f"Repaired the writes of these revisions: {_listed(damaged)}. Nothing is lost."
+    return f"Repaired the writes of these revisions: {_format_revisions(corrupt)}. Nothing is lost."
 
 
-def _stored_records(path: Path, revisions: list[bytes]) -> dict[bytes, bytes]:
+def _read_raw_records(path: Path, revisions: list[bytes]) -> dict[bytes, bytes]:
     """Return records with their checksums, whether or not they are intact."""
     try:
         with (
@@ -96,30 +106,30 @@ def _stored_records(path: Path, revisions: list[bytes]) -> dict[bytes, bytes]:
             table = env.open_db(Bucket.KEY.encode(), txn, create=False)
             return {rev: stored for rev in revisions if (stored := txn.get(rev, None, table))}
     except lmdb.Error as error:
-        raise Failure(f"cannot read {path} as a member's database: {error}") from error
+        raise CommandError(f"cannot read {path} as a member's database: {error}") from error
 
 
-def _drop_records(path: Path, manifest: Manifest) -> str:
+def _drop_corrupt_records(path: Path, manifest: DataDirManifest) -> str:
     """Delete the damaged records, and return a summary."""
     with closing(Backend(path)) as backend:
         cluster, store = RaftCluster(0, MemberID(0), backend), StoreReader(backend)
         cluster.restore()
-        store.read_marks()
-        shutil.copy(path, f"{path}{KEPT_SUFFIX}")
-        lost = damaged_revisions(backend)
+        store.load_compaction_markers()
+        shutil.copy(path, f"{path}{BACKUP_SUFFIX}")
+        lost = list_corrupt_revisions(backend)
         # The log would rebuild the database as it was, not as clients see it from now on.
         manifest.update(log_is_complete=False)
         if has_peers := len(cluster.members) > 1:
-            manifest.update(fault=Fault.DIVERGED)
-        backend.derived.remove()
+            manifest.update(fault=StorageFault.DIVERGED)
+        backend.index_file.remove()
         backend.delete_revisions(lost)
         # Without this, a watch would skip the lost revisions without an error.
-        backend.put(Bucket.META, SCHEDULED, rev_key(store.rev))
+        backend.put(Bucket.META, SCHEDULED_COMPACT_KEY, encode_rev_key(store.rev))
         backend.commit_now()
     return (
-        f"Dropped the damaged writes of these revisions: {_listed(lost)}.\n"
+        f"Dropped the damaged writes of these revisions: {_format_revisions(lost)}.\n"
         "Their keys are now missing, or have an earlier value. All history is compacted.\n"
-        f"The damaged database is kept as {path}{KEPT_SUFFIX}.\n"
+        f"The damaged database is kept as {path}{BACKUP_SUFFIX}.\n"
     ) + (
         "It now differs from the other members, so only a new cluster can be restored from it."
         if has_peers
@@ -128,5 +138,5 @@ def _drop_records(path: Path, manifest: Manifest) -> str:
     )
 
 
-def _listed(revisions: list[bytes]) -> str:
-    return ", ".join(map(str, sorted(set(map(main_of, revisions)))))
+def _format_revisions(revisions: list[bytes]) -> str:
+    return ", ".join(map(str, sorted(set(map(main_revision, revisions)))))

@@ -10,61 +10,70 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from kvorum.commands.tools.errors import FAILED, UNSUPPORTED, Failure, UsageError
+from kvorum.commands.tools.errors import EXIT_ERROR, EXIT_UNSUPPORTED, CommandError, UsageError
 from kvorum.commands.tools.options import Invocation
-from kvorum.commands.tools.output import to_json
-from kvorum.commands.tools.utl.check_database import DatabaseCheck
-from kvorum.commands.tools.utl.check_log import check_log, check_snapshots
+from kvorum.commands.tools.output import to_go_json
+from kvorum.commands.tools.utl.check_database import DatabaseVerifier
+from kvorum.commands.tools.utl.check_log import verify_snap_files, verify_wal
 from kvorum.commands.tools.utl.files import (
     check_exists,
-    database_at,
-    reported,
-    snap_folder,
-    wal_folder,
+    get_snap_dir,
+    get_wal_dir,
+    resolve_database_path,
+    translate_file_errors,
 )
-from kvorum.commands.tools.utl.findings import Findings
-from kvorum.common.stdio import shown_lines
-from kvorum.member.server.repair.applied_file import AppliedFile
+from kvorum.commands.tools.utl.findings import VerifyFindings
+from kvorum.common.stdio import escape_lines_for_terminal
+from kvorum.member.server.repair.applied_file import AppliedIndexFile
 
 
-def run(call: Invocation) -> int:
-    if len(call.words) != 1:
-        raise UsageError(f"accepts 1 arg(s), received {len(call.words)}")
-    if call["write-out"] not in ("simple", "json"):
-        raise Failure(f"{call['write-out']} not supported as output format", UNSUPPORTED)
-    path = Path(call.words[0])
+def run_verify(invocation: Invocation) -> int:
+    if len(invocation.args) != 1:
+        raise UsageError(f"accepts 1 arg(s), received {len(invocation.args)}")
+    if invocation["write-out"] not in ("simple", "json"):
+        raise CommandError(
+            f"{invocation['write-out']} not supported as output format", EXIT_UNSUPPORTED
+        )
+    path = Path(invocation.args[0])
     check_exists(path)
-    with reported():
-        found = _check(path, call["wal-dir"], call["timeout"])
-    if call["write-out"] == "json":
-        sys.stdout.write(to_json(_as_json(found)) + "\n")
+    with translate_file_errors():
+        results = _verify_path(path, invocation["wal-dir"], invocation["timeout"])
+    if invocation["write-out"] == "json":
+        sys.stdout.write(to_go_json(_findings_to_dict(results)) + "\n")
     else:
-        sys.stdout.writelines(map(shown_lines, _lines(found)))
-    return 0 if all(each.is_sound for each in found) else FAILED
+        sys.stdout.writelines(map(escape_lines_for_terminal, _format_findings(results)))
+    return 0 if all(findings.is_intact for findings in results) else EXIT_ERROR
 
 
-def _check(path: Path, wal_dir: str, timeout: float) -> list[Findings]:
-    database = DatabaseCheck(database_at(path), timeout)
+def _verify_path(path: Path, wal_dir: str, timeout: float) -> list[VerifyFindings]:
+    database = DatabaseVerifier(resolve_database_path(path), timeout)
     if not path.is_dir():
         return [database.findings]
-    ever_applied = AppliedFile(str(snap_folder(path).parent)).read()
-    log = check_log(Path(wal_dir) if wal_dir else wal_folder(path), database.applied, ever_applied)
-    return [database.findings, log, check_snapshots(snap_folder(path))]
+    ever_applied = AppliedIndexFile(str(get_snap_dir(path).parent)).read_index()
+    log = verify_wal(
+        Path(wal_dir) if wal_dir else get_wal_dir(path), database.applied_index, ever_applied
+    )
+    return [database.findings, log, verify_snap_files(get_snap_dir(path))]
 
 
-def _as_json(found: list[Findings]) -> dict[str, object]:
+def _findings_to_dict(results: list[VerifyFindings]) -> dict[str, object]:
     return {
-        "sound": all(each.is_sound for each in found),
+        "sound": all(findings.is_intact for findings in results),
         "files": [
-            {"path": str(f.path), "holds": f.holds, "damage": f.damage, "lost": f.lost}
-            for f in found
+            {
+                "path": str(item.path),
+                "holds": item.summary,
+                "damage": item.problems,
+                "lost": item.lost_data,
+            }
+            for item in results
         ],
     }
 
 
-def _lines(found: list[Findings]) -> Iterator[str]:
-    for each in found:
-        yield f"{each.path}: {each.holds or 'nothing readable'}\n"
-        yield from (f"  damaged: {text}\n" for text in each.damage)
-        yield from (f"  lost: {text}\n" for text in each.lost)
-    yield "sound\n" if all(each.is_sound for each in found) else "damaged\n"
+def _format_findings(results: list[VerifyFindings]) -> Iterator[str]:
+    for findings in results:
+        yield f"{findings.path}: {findings.summary or 'nothing readable'}\n"
+        yield from (f"  damaged: {text}\n" for text in findings.problems)
+        yield from (f"  lost: {text}\n" for text in findings.lost_data)
+    yield "sound\n" if all(findings.is_intact for findings in results) else "damaged\n"

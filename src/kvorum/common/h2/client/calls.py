@@ -10,41 +10,43 @@ from kvorum.common.errors import Code
 from kvorum.common.h2.client.connection import ClientConnection
 from kvorum.common.h2.core.status import RpcError
 
-_UNREAD_MESSAGES: Final = 64
-_UNREAD_BYTES: Final = 256 * 1024
+_MAX_UNREAD_MESSAGES: Final = 64
+_MAX_UNREAD_BYTES: Final = 256 * 1024
 """Number and size of a stream's unread messages at which the server has to stop sending."""
-_BACKLOG: Final = 256 * 1024
+_MAX_BACKLOG_BYTES: Final = 256 * 1024
 """``send`` waits while more than this many bytes of its stream are unsent."""
 
 
 class UnaryCall:
     """A call with one response. ``future`` receives the response, or an RpcError."""
 
-    __slots__ = ("_answer", "future", "rpc")
+    __slots__ = ("_response", "future", "rpc")
 
-    def __init__(self, conn: ClientConnection, block: bytes, future: asyncio.Future[bytes]) -> None:
+    def __init__(
+        self, conn: ClientConnection, header_block: bytes, future: asyncio.Future[bytes]
+    ) -> None:
         self.future = future
-        self._answer: bytes | None = None
-        self.rpc = conn.start(block, self._on_message, self._on_done)
+        self._response: bytes | None = None
+        self.rpc = conn.start_call(header_block, self._on_message, self._on_done)
 
     def _on_message(self, message: bytes) -> None:
-        if self._answer is not None:
+        if self._response is not None:
             # The message is grpc-go's.
             text = "cardinality violation: expected <EOF>, but received another message"
             self.rpc.cancel(Code.INTERNAL, text)
-        self._answer = message
+        self._response = message
 
     def _on_done(self, code: int, message: str) -> None:
         if self.future.done():
             return
         if code != 0:
-            undone = self.rpc.unprocessed
-            self.future.set_exception(RpcError(code, message, unprocessed=undone))
-        elif self._answer is None:
+            unprocessed = self.rpc.unprocessed
+            self.future.set_exception(RpcError(code, message, unprocessed=unprocessed))
+        elif self._response is None:
             text = "cardinality violation: received no response message"
             self.future.set_exception(RpcError(Code.INTERNAL, text))
         else:
-            self.future.set_result(self._answer)
+            self.future.set_result(self._response)
 
 
 class StreamCall:
@@ -55,14 +57,14 @@ class StreamCall:
     exit if it is still running.
     """
 
-    def __init__(self, conn: ClientConnection, block: bytes) -> None:
+    def __init__(self, conn: ClientConnection, header_block: bytes) -> None:
         self._loop = asyncio.get_running_loop()
         self._messages: deque[bytes] = deque()
         self._unread_bytes = 0
         self._reader: asyncio.Future[None] | None = None
         self._writer: asyncio.Future[None] | None = None
         self._status: tuple[int, str] | None = None
-        self.rpc = conn.start(block, self._on_message, self._on_done)
+        self.rpc = conn.start_call(header_block, self._on_message, self._on_done)
         self.rpc.on_writable = self._on_writable
 
     @property
@@ -74,16 +76,16 @@ class StreamCall:
         """Send a message. If too much data is still unsent, wait until there is less. Raises
         RpcError if the call has ended."""
         if self._status is not None:
-            self._raise()
+            self._raise_for_status()
             raise RpcError(Code.CANCELLED, "the server has already ended the call")
         self.rpc.send(message)
-        while self.rpc.backlog > _BACKLOG and self._status is None:
+        while self.rpc.backlog > _MAX_BACKLOG_BYTES and self._status is None:
             self._writer = self._loop.create_future()
             await self._writer
 
-    async def end(self) -> None:
+    async def close_send(self) -> None:
         """Half-close the stream: no more messages follow."""
-        self.rpc.end()
+        self.rpc.close_send()
 
     def cancel(self) -> None:
         self.rpc.cancel()
@@ -93,7 +95,7 @@ class StreamCall:
         time."""
         while not self._messages:
             if self._status is not None:
-                self._raise()
+                self._raise_for_status()
                 return None
             if self._reader is not None:
                 raise RuntimeError("only one task can read a stream at a time")
@@ -106,8 +108,8 @@ class StreamCall:
         self._unread_bytes -= len(message)
         # Resume at half of the limit, so that the server sends many messages between two pauses.
         if (
-            len(self._messages) <= _UNREAD_MESSAGES // 2
-            and self._unread_bytes <= _UNREAD_BYTES // 2
+            len(self._messages) <= _MAX_UNREAD_MESSAGES // 2
+            and self._unread_bytes <= _MAX_UNREAD_BYTES // 2
         ):
             self.rpc.resume_reading()
         return message
@@ -118,7 +120,7 @@ class StreamCall:
     async def __aexit__(self, *exc: object) -> None:
         self.rpc.cancel()
 
-    def _raise(self) -> None:
+    def _raise_for_status(self) -> None:
         assert self._status is not None
         code, message = self._status
         if code:
@@ -127,7 +129,7 @@ class StreamCall:
     def _on_message(self, message: bytes) -> None:
         self._messages.append(message)
         self._unread_bytes += len(message)
-        if len(self._messages) >= _UNREAD_MESSAGES or self._unread_bytes >= _UNREAD_BYTES:
+        if len(self._messages) >= _MAX_UNREAD_MESSAGES or self._unread_bytes >= _MAX_UNREAD_BYTES:
             self.rpc.pause_reading()
         if self._reader is not None and not self._reader.done():
             self._reader.set_result(None)

@@ -12,14 +12,16 @@ from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import Any, Final, Protocol
 
-from kvorum.common.errors import Report
+from kvorum.common.errors import ErrorReporter
 
-_TICKS: Final = 200  # per second: calls expire at most 5 ms, or 1.6% of their timeout, late
+_TICKS_PER_SECOND: Final = (
+    200  # per second: calls expire at most 5 ms, or 1.6% of their timeout, late
+)
 _FINE_BITS: Final = 7  # timeouts below 128 ticks have one slot per tick
-_CALLS_PER_STEP: Final = 256  # how many calls expire in one turn of the event loop
+_MAX_EXPIRIES_PER_ITERATION: Final = 256  # how many calls expire in one turn of the event loop
 
 
-class Expiring(Protocol):
+class ExpirableCall(Protocol):
     """A call of a client or server. When it ends, it removes itself from ``slot``."""
 
     slot: set[Any] | None
@@ -27,50 +29,50 @@ class Expiring(Protocol):
     def expire(self) -> None: ...
 
 
-class Deadlines:
-    """Calls ``on_armed(when)`` when the timer must fire earlier than currently set. The owner then
-    calls ``Deadlines.expire``, and ``expire`` on every call that this returns."""
+class DeadlineQueue:
+    """Calls ``set_timer(when)`` when the timer must fire earlier than currently set. The owner then
+    calls ``DeadlineQueue.pop_expired``, and ``pop_expired`` on every call that this returns."""
 
-    def __init__(self, on_armed: Callable[[float], None]) -> None:
-        self._slots: dict[int, set[Expiring]] = {}
+    def __init__(self, set_timer: Callable[[float], None]) -> None:
+        self._slots: dict[int, set[ExpirableCall]] = {}
         self._heap: list[int] = []
-        self._on_armed = on_armed
+        self._set_timer_callback = set_timer
 
-    def add(self, call: Expiring, now: float, timeout: float) -> None:
+    def add(self, call: ExpirableCall, now: float, timeout: float) -> None:
         """Add the call to the first slot that ends after its deadline."""
         deadline = now + timeout
         # For example, a timeout of 10 s is 2,000 ticks, which has 11 bits: 4 more than a fine one.
         # So its slots are 2**4 ticks, or 80 ms, wide.
-        coarse = max(0, int(timeout * _TICKS).bit_length() - _FINE_BITS)
+        coarse_bits = max(0, int(timeout * _TICKS_PER_SECOND).bit_length() - _FINE_BITS)
         # The end of the slot, not its start, because a call may expire slightly late, but never
         # early.
-        tick = ((int(deadline * _TICKS) >> coarse) + 1) << coarse
+        tick = ((int(deadline * _TICKS_PER_SECOND) >> coarse_bits) + 1) << coarse_bits
         slot = self._slots.get(tick)
         if slot is None:
             slot = self._slots[tick] = set()
             heappush(self._heap, tick)
             if self._heap[0] == tick:
-                self._on_armed(tick / _TICKS)
+                self._set_timer_callback(tick / _TICKS_PER_SECOND)
         slot.add(call)
         call.slot = slot
 
     @property
     def next_due(self) -> float | None:
         """When the timer must fire next, or None if there is no slot."""
-        return self._heap[0] / _TICKS if self._heap else None
+        return self._heap[0] / _TICKS_PER_SECOND if self._heap else None
 
-    def expire(self, now: float) -> list[Expiring]:
+    def pop_expired(self, now: float) -> list[ExpirableCall]:
         """Remove and return the calls whose slots have passed, earliest slot first."""
         heap = self._heap
-        late: list[Expiring] = []
-        while heap and heap[0] <= now * _TICKS:
+        expired: list[ExpirableCall] = []
+        while heap and heap[0] <= now * _TICKS_PER_SECOND:
             # A slot can be empty by now. Removing it from the heap with its last call would require
             # a search for each call.
-            late += self._slots.pop(heappop(heap))
-        return late
+            expired += self._slots.pop(heappop(heap))
+        return expired
 
 
-class Loop(Protocol):
+class TimerLoop(Protocol):
     """The part of an event loop that handles time."""
 
     def time(self) -> float: ...
@@ -79,35 +81,35 @@ class Loop(Protocol):
         """Schedule a callback for a loop time. The result has a method ``cancel``."""
 
 
-class TimedDeadlines(Deadlines):
+class DeadlineTimer(DeadlineQueue):
     """Deadlines with a timer of an event loop. ``report`` receives exceptions that a call raises
     when it expires, so that the other calls still expire."""
 
-    def __init__(self, loop: Loop, report: Report) -> None:
-        super().__init__(self._arm)
+    def __init__(self, loop: TimerLoop, report: ErrorReporter) -> None:
+        super().__init__(self._set_timer)
         self._loop = loop
         self._report = report
         self._timer: Any = None
-        self._late: deque[Expiring] = deque()
+        self._expired: deque[ExpirableCall] = deque()
 
-    def _arm(self, when: float) -> None:
+    def _set_timer(self, when: float) -> None:
         self.stop()
-        self._timer = self._loop.call_at(when, self._ring)
+        self._timer = self._loop.call_at(when, self._on_timer)
 
-    def _ring(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
-        now, late = self._loop.time(), self._late
-        late.extend(self.expire(now))
-        for _ in range(min(len(late), _CALLS_PER_STEP)):
+        now, expired = self._loop.time(), self._expired
+        expired.extend(self.pop_expired(now))
+        for _ in range(min(len(expired), _MAX_EXPIRIES_PER_ITERATION)):
             try:
-                late.popleft().expire()
+                expired.popleft().expire()
             except Exception as error:
                 self._report("an expired call", error)
-        if late:
-            self._arm(now)
+        if expired:
+            self._set_timer(now)
         due = self.next_due
         if due is not None and self._timer is None:
-            self._arm(due)
+            self._set_timer(due)
 
     def stop(self) -> None:
         if self._timer is not None:

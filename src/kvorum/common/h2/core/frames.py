@@ -82,7 +82,7 @@ class SettingsParameter(IntEnum):
     MAX_HEADER_LIST_SIZE = 0x6
 
 
-class ConnectionFault(Exception):
+class Http2ConnectionError(Exception):
     """Raised when the peer has violated a rule of the connection, which is then closed with GOAWAY
     and this code."""
 
@@ -92,7 +92,7 @@ class ConnectionFault(Exception):
         self.reason = reason
 
 
-class StreamFault(Exception):
+class Http2StreamError(Exception):
     """Raised when the peer has violated a rule of a stream, which is then reset with RST_STREAM and
     this code."""
 
@@ -103,23 +103,23 @@ class StreamFault(Exception):
         self.reason = reason
 
 
-FRAME_HEAD: Final = Struct(">IBI")
+FRAME_HEADER: Final = Struct(">IBI")
 """The nine bytes of a frame header: (payload length << 8 | type, flags, stream id)."""
 
 _SETTING = Struct(">HI")
-_NUMBER = Struct(">IBII")
+_UINT32_FRAME = Struct(">IBII")
 """A complete frame whose payload is a single number."""
-_PING_WORD: Final = 8 << 8 | PING
+_PING_LENGTH_AND_TYPE: Final = 8 << 8 | PING
 
 
-def frame(kind: int, flags: int, sid: int, payload: bytes) -> bytes:
+def encode_frame(frame_type: int, flags: int, sid: int, payload: bytes) -> bytes:
     """Return a complete frame."""
-    return FRAME_HEAD.pack(len(payload) << 8 | kind, flags, sid) + payload
+    return FRAME_HEADER.pack(len(payload) << 8 | frame_type, flags, sid) + payload
 
 
-def settings(values: dict[SettingsParameter, int]) -> bytes:
+def encode_settings(values: dict[SettingsParameter, int]) -> bytes:
     payload = b"".join(_SETTING.pack(key, value) for key, value in values.items())
-    return frame(SETTINGS, 0, 0, payload)
+    return encode_frame(SETTINGS, 0, 0, payload)
 
 
 def parse_settings(payload: bytes) -> list[tuple[int, int]]:
@@ -127,47 +127,47 @@ def parse_settings(payload: bytes) -> list[tuple[int, int]]:
     return list(_SETTING.iter_unpack(payload))
 
 
-def rst_stream(sid: int, code: int) -> bytes:
-    return _NUMBER.pack(4 << 8 | RST_STREAM, 0, sid, code)
+def encode_rst_stream(sid: int, code: int) -> bytes:
+    return _UINT32_FRAME.pack(4 << 8 | RST_STREAM, 0, sid, code)
 
 
-def window_update(sid: int, increment: int) -> bytes:
-    return _NUMBER.pack(4 << 8 | WINDOW_UPDATE, 0, sid, increment)
+def encode_window_update(sid: int, increment: int) -> bytes:
+    return _UINT32_FRAME.pack(4 << 8 | WINDOW_UPDATE, 0, sid, increment)
 
 
-def widen_connection(window: int) -> bytes:
+def encode_initial_window_update(window: int) -> bytes:
     """Return the WINDOW_UPDATE that increases the receive window of a new connection from the
     default to ``window`` bytes. Empty if they are equal, because an increment of 0 is an error
     (section 6.9)."""
-    extra = window - DEFAULT_WINDOW
-    return window_update(0, extra) if extra else b""
+    increment = window - DEFAULT_WINDOW
+    return encode_window_update(0, increment) if increment else b""
 
 
-def ping(payload: bytes, *, ack: bool = False) -> bytes:
-    return FRAME_HEAD.pack(_PING_WORD, ACK if ack else 0, 0) + payload
+def encode_ping(payload: bytes, *, ack: bool = False) -> bytes:
+    return FRAME_HEADER.pack(_PING_LENGTH_AND_TYPE, ACK if ack else 0, 0) + payload
 
 
-def goaway(last_sid: int, code: int, debug: bytes = b"") -> bytes:
-    return frame(GOAWAY, 0, 0, last_sid.to_bytes(4, "big") + code.to_bytes(4, "big") + debug)
+def encode_goaway(last_sid: int, code: int, debug: bytes = b"") -> bytes:
+    return encode_frame(GOAWAY, 0, 0, last_sid.to_bytes(4, "big") + code.to_bytes(4, "big") + debug)
 
 
-def headers(sid: int, block: bytes, *, end_stream: bool, max_frame: int) -> bytes:
+def encode_headers_frames(sid: int, block: bytes, *, end_stream: bool, max_frame: int) -> bytes:
     """Return a HEADERS frame, followed by CONTINUATION frames if the block exceeds ``max_frame``
     bytes."""
-    end = END_STREAM if end_stream else 0
+    end_flag = END_STREAM if end_stream else 0
     if len(block) <= max_frame:
-        return frame(HEADERS, END_HEADERS | end, sid, block)
+        return encode_frame(HEADERS, END_HEADERS | end_flag, sid, block)
     assert max_frame > 0, max_frame
-    parts = [frame(HEADERS, end, sid, block[:max_frame])]
+    parts = [encode_frame(HEADERS, end_flag, sid, block[:max_frame])]
     # No other frames are allowed in between (section 6.10), so these are returned as one piece.
-    for at in range(max_frame, len(block), max_frame):
-        last = at + max_frame >= len(block)
-        piece = block[at : at + max_frame]
-        parts.append(frame(CONTINUATION, END_HEADERS if last else 0, sid, piece))
+    for offset in range(max_frame, len(block), max_frame):
+        is_last = offset + max_frame >= len(block)
+        fragment = block[offset : offset + max_frame]
+        parts.append(encode_frame(CONTINUATION, END_HEADERS if is_last else 0, sid, fragment))
     return b"".join(parts)
 
 
-def unpad(flags: int, payload: bytes) -> bytes:
+def strip_padding(flags: int, payload: bytes) -> bytes:
     """Return the payload of a DATA or HEADERS frame without padding (RFC 9113 section 6.1).
 
     Raises ConnectionFault if the pad length is missing or too large.
@@ -175,9 +175,9 @@ def unpad(flags: int, payload: bytes) -> bytes:
     if not flags & PADDED:
         return payload
     if not payload:
-        raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "padded frame without a pad length")
-    pad = payload[0]
+        raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "padded frame without a pad length")
+    pad_length = payload[0]
     # ``>=``, because the byte with the pad length is also part of the payload.
-    if pad >= len(payload):
-        raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "padding longer than the frame")
-    return payload[1 : len(payload) - pad]
+    if pad_length >= len(payload):
+        raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "padding longer than the frame")
+    return payload[1 : len(payload) - pad_length]

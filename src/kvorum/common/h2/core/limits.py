@@ -31,7 +31,7 @@ class Limits:
 
     max_concurrent_streams: int = 4_294_967_295
     """Maximum number of open calls per connection: etcd's --max-concurrent-streams. As in grpc-go,
-    the default and 0 mean no limit, but ``STREAM_CEILING`` always applies."""
+    the default and 0 mean no limit, but ``MAX_STREAMS_HARD_LIMIT`` always applies."""
 
     # --- frames and heads -----------------------------------------------------------------------
     max_frame_size: int = 16_384
@@ -48,8 +48,8 @@ class Limits:
     max_continuations: int = 8
     """Maximum number of CONTINUATION frames per header block. nghttp2: 8."""
 
-    head_cache_entries: int = 64
-    head_cache_block: int = 1_024
+    header_cache_entries: int = 64
+    max_cached_header_block: int = 1_024
     """Number of request headers to cache per connection, and the maximum size of their encoded
     blocks. Clients repeat the same few headers."""
 
@@ -64,17 +64,17 @@ class Limits:
     The stream that exceeds this limit fails with RESOURCE_EXHAUSTED. This is enough for 32 requests
     of maximum size."""
 
-    turn_seconds: float = 0.002
+    time_slice_seconds: float = 0.002
     """Maximum time that a connection may use in one turn of the event loop while others wait. The
     rest of its input waits for a later turn, and nothing more is read from its socket. At least one
     call runs each time."""
 
-    max_under_way: int = 8_388_608
+    max_inflight_bytes: int = 8_388_608
     """Maximum size of a connection's unanswered unary calls. Each counts as the size of its request
-    plus ``CALL_COST``. Beyond this, the connection's input waits. This is enough for 1,000 small
+    plus ``CALL_OVERHEAD_BYTES``. Beyond this, the connection's input waits. This is enough for 1,000 small
     requests, and even under full load, a batch of the log does not contain more."""
 
-    small_share: int = 81_920
+    congested_inflight_bytes: int = 81_920
     """The size of unanswered calls that a connection may have while the server's memory budget is
     congested: ten small requests."""
 
@@ -107,8 +107,8 @@ class Limits:
     because gRPC clients reset a stream on every expired deadline, and an overloaded member must not
     also lose its clients' connections. An attack has 100,000."""
 
-    nuisance_burst: int = 1000
-    nuisance_rate: float = 100.0
+    overhead_frame_burst: int = 1000
+    overhead_frame_rate: float = 100.0
     """Limit for SETTINGS, PING, PRIORITY, empty DATA and unknown frames (CVE-2019-9512, -9513,
     -9515, -9518). nghttp2: 1000 unacknowledged SETTINGS or PING, glitches in bursts of 1000, 33 per
     second."""
@@ -117,7 +117,7 @@ class Limits:
     """Maximum number of streams to remember that this side ended before the peer did. Frames that
     the peer had already sent on them are ignored instead of treated as errors."""
 
-    spare_files: int = 150
+    reserved_fds: int = 150
     """File descriptors to reserve for the rest of the process, because the log needs one for each
     new segment. etcd: 150."""
 
@@ -140,10 +140,10 @@ class Limits:
 
     permit_without_stream: bool = False
     """Whether ``keepalive_min_time`` also applies to clients without an open call. Otherwise, such
-    clients may send a ping only every two hours (``IDLE_PING_INTERVAL``). etcd: false."""
+    clients may send a ping only every two hours (``IDLE_PING_INTERVAL_SECONDS``). etcd: false."""
 
     # --- HTTP/1.1 and plain HTTP/2 --------------------------------------------------------------
-    max_http_head: int = 65_536
+    max_http_header_bytes: int = 65_536
     """Maximum size of the request line and headers. nginx: 32 KiB, Go: 1 MiB."""
 
     max_http_body: int = 8_388_608
@@ -157,12 +157,12 @@ class Limits:
     """Maximum time that an HTTP/1.1 connection may be idle, or a request body may not receive
     data."""
 
-    def __init__(self, **changes: float) -> None:
+    def __init__(self, **overrides: float) -> None:
         """Raises ValueError for a value that HTTP/2 does not allow."""
-        self._changes = changes
-        for name, value in changes.items():
-            kind = type(getattr(self, name))
-            setattr(self, name, kind(value))
+        self._overrides = overrides
+        for name, value in overrides.items():
+            value_type = type(getattr(self, name))
+            setattr(self, name, value_type(value))
         if not DEFAULT_FRAME_SIZE <= self.max_frame_size <= MAX_FRAME_SIZE:
             raise ValueError(
                 f"max_frame_size {self.max_frame_size} is out of range (RFC 9113 section 6.5.2)"
@@ -177,20 +177,20 @@ class Limits:
                 f"connection_window must be at least {DEFAULT_WINDOW}, not {self.connection_window}"
             )
 
-    def changed(self, **changes: float) -> Limits:
+    def with_overrides(self, **overrides: float) -> Limits:
         """Return a copy with these limits changed."""
-        return Limits(**{**self._changes, **changes})
+        return Limits(**{**self._overrides, **overrides})
 
 
-STREAM_CEILING: Final = 100_000
+MAX_STREAMS_HARD_LIMIT: Final = 100_000
 """Maximum number of open calls per connection, whatever the configuration."""
 
-CALL_COST: Final = 8 * KIB
+CALL_OVERHEAD_BYTES: Final = 8 * KIB
 """The memory that an open call uses in addition to the bytes of its request, for
-``max_under_way``."""
+``max_inflight_bytes``."""
 
 MAX_PING_STRIKES: Final = 2  # grpc-go: the third strike ends the connection
-IDLE_PING_INTERVAL: Final = (
+IDLE_PING_INTERVAL_SECONDS: Final = (
     7200.0  # grpc-go: without an open call, pings may be sent every two hours
 )
 
@@ -203,15 +203,15 @@ class TokenBucket:
         self._burst = burst
         self._rate = rate
         self._tokens = float(burst)
-        self._stamp = now
+        self._updated_at = now
 
-    def take(self, now: float) -> bool:
+    def try_acquire(self, now: float) -> bool:
         """Take one token. Return False if there was none."""
-        tokens = self._tokens + (now - self._stamp) * self._rate
+        tokens = self._tokens + (now - self._updated_at) * self._rate
         # Rejected attempts do not create a debt: the next token is available after 1 / rate
         # seconds.
         self._tokens = min(tokens, self._burst) - 1.0
-        self._stamp = now
+        self._updated_at = now
         if self._tokens < 0.0:
             self._tokens = 0.0
             return False

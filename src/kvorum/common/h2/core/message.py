@@ -13,134 +13,136 @@ from kvorum.common.errors import Code
 from kvorum.common.h2.core.status import RpcError
 
 PREFIX_SIZE: Final = 5
-_GZIP: Final = 16 + zlib.MAX_WBITS  # zlib's value for a gzip header and trailer
-_MAX_MEMBERS: Final = 16
+_GZIP_WBITS: Final = 16 + zlib.MAX_WBITS  # zlib's value for a gzip header and trailer
+_MAX_GZIP_MEMBERS: Final = 16
 """Maximum number of members in a gzip stream. Clients only write one. Continuing with the next
 member copies all bytes after it, so 100,000 empty members took 9 s."""
-_LOOSE_PARTS: Final = 64
+_MAX_UNJOINED_PARTS: Final = 64
 """Number of received pieces to join at a time. Each piece uses about 40 bytes of memory in addition
-to its data, which ``held`` does not count. Otherwise, a message in frames of one byte would use
+to its data, which ``buffered_bytes`` does not count. Otherwise, a message in frames of one byte would use
 forty times its size."""
 
 
-def message_prefix(size: int) -> bytes:
+def encode_message_prefix(size: int) -> bytes:
     """Return the prefix of an uncompressed message of this size."""
     return b"\0" + size.to_bytes(4, "big")
 
 
 def frame_message(message: bytes) -> bytes:
     """Return the message with its prefix, uncompressed."""
-    return message_prefix(len(message)) + message
+    return encode_message_prefix(len(message)) + message
 
 
-class Inbox:
-    """Splits the received bytes of a stream into messages. ``held`` is the number of bytes that
-    ``next`` has not returned yet.
+class GrpcMessageDecoder:
+    """Splits the received bytes of a stream into messages. ``buffered_bytes`` is the number of bytes that
+    ``next_message`` has not returned yet.
 
     ``limit`` is the maximum size of a message in bytes, compressed or not. ``gzip`` is set if the
     headers have announced compressed messages (grpc-encoding).
     """
 
     def __init__(self, limit: int, gzip: bool) -> None:
-        self.held = 0
+        self.buffered_bytes = 0
         self._parts: list[bytes] = []  # joined only when a message is complete
-        self._loose = 0  # number of parts added since the last join
-        self._at = 0  # start of the next message in the first part
-        self._need = PREFIX_SIZE  # size of the next message with its prefix, as far as known
+        self._unjoined_parts = 0  # number of parts added since the last join
+        self._offset = 0  # start of the next message in the first part
+        self._needed_bytes = (
+            PREFIX_SIZE  # size of the next message with its prefix, as far as known
+        )
         self._limit = limit
         self._gzip = gzip
 
     @property
-    def memory(self) -> int:
+    def memory_bytes(self) -> int:
         """The bytes that are held, or that will be once the next message is complete."""
-        return max(self.held, self._need)
+        return max(self.buffered_bytes, self._needed_bytes)
 
     def feed(self, data: bytes) -> None:
         if data:
             self._parts.append(data)
-            self.held += len(data)
-            self._loose += 1
-            if self._loose > _LOOSE_PARTS:
+            self.buffered_bytes += len(data)
+            self._unjoined_parts += 1
+            if self._unjoined_parts > _MAX_UNJOINED_PARTS:
                 # Join only the newest pieces. Otherwise, a long message in small pieces would be
                 # copied repeatedly.
-                self._parts[-_LOOSE_PARTS:] = [b"".join(self._parts[-_LOOSE_PARTS:])]
-                self._loose = 1
+                self._parts[-_MAX_UNJOINED_PARTS:] = [b"".join(self._parts[-_MAX_UNJOINED_PARTS:])]
+                self._unjoined_parts = 1
 
     def discard(self) -> None:
         """Free the bytes that are held. No further message is returned, because later bytes may be
         from the middle of one."""
         self._parts.clear()
-        self._at = self._loose = 0
-        self._need = 1 << 60
+        self._offset = self._unjoined_parts = 0
+        self._needed_bytes = 1 << 60
 
-    def next(self) -> bytes | None:
+    def next_message(self) -> bytes | None:
         """Return the next complete message, or None if there is none yet.
 
         Raises RpcError with the same status as grpc-go: RESOURCE_EXHAUSTED for a message above the
         limit, and INTERNAL for one that cannot be decompressed.
         """
-        if not self._is_complete():
-            self._trim()
+        if not self._has_complete_message():
+            self._drop_consumed_bytes()
             return None
-        message = self._payload()
-        flag = self._parts[0][self._at]
+        message = self._peek_payload()
+        flag = self._parts[0][self._offset]
         if flag:
-            message = self._unpack(flag, message)
-        self._at += self._need
-        self.held -= self._need
-        self._need = PREFIX_SIZE
-        if not self.held:
+            message = self._decompress(flag, message)
+        self._offset += self._needed_bytes
+        self.buffered_bytes -= self._needed_bytes
+        self._needed_bytes = PREFIX_SIZE
+        if not self.buffered_bytes:
             self._parts.clear()
-            self._at = self._loose = 0
+            self._offset = self._unjoined_parts = 0
         return message
 
-    def next_exceeds(self, max_bytes: int) -> bool:
+    def is_next_larger_than(self, max_bytes: int) -> bool:
         """Whether the next message is complete, and has more than ``max_bytes`` before or after
-        decompression. No more than that is decompressed. Raises RpcError like ``next``."""
-        if max_bytes >= self._limit or not self._is_complete():
+        decompression. No more than that is decompressed. Raises RpcError like ``next_message``."""
+        if max_bytes >= self._limit or not self._has_complete_message():
             return False
-        if self._need - PREFIX_SIZE > max_bytes:
+        if self._needed_bytes - PREFIX_SIZE > max_bytes:
             return True
-        if self._parts[0][self._at]:
+        if self._parts[0][self._offset]:
             try:
-                gunzip(self._payload(), max_bytes)
-            except RpcError as error:  # ``next`` reports malformed data
+                gunzip(self._peek_payload(), max_bytes)
+            except RpcError as error:  # ``next_message`` reports malformed data
                 return error.code == Code.RESOURCE_EXHAUSTED
         return False
 
-    def _is_complete(self) -> bool:
+    def _has_complete_message(self) -> bool:
         """Whether the next message has arrived. If so, it is in the first part."""
-        if self.held < self._need:
+        if self.buffered_bytes < self._needed_bytes:
             return False
-        data = self._joined()
-        size = int.from_bytes(data[self._at + 1 : self._at + PREFIX_SIZE], "big")
+        data = self._join_parts()
+        size = int.from_bytes(data[self._offset + 1 : self._offset + PREFIX_SIZE], "big")
         # Rejected by its length alone, before the peer has sent the rest.
         if size > self._limit:
             raise RpcError(
                 Code.RESOURCE_EXHAUSTED,
                 f"grpc: received message larger than max ({size} vs. {self._limit})",
             )
-        self._need = PREFIX_SIZE + size
-        return self.held >= self._need
+        self._needed_bytes = PREFIX_SIZE + size
+        return self.buffered_bytes >= self._needed_bytes
 
-    def _payload(self) -> bytes:
-        return self._parts[0][self._at + PREFIX_SIZE : self._at + self._need]
+    def _peek_payload(self) -> bytes:
+        return self._parts[0][self._offset + PREFIX_SIZE : self._offset + self._needed_bytes]
 
-    def _joined(self) -> bytes:
+    def _join_parts(self) -> bytes:
         parts = self._parts
         if len(parts) > 1:
-            self._trim()
+            self._drop_consumed_bytes()
             parts[:] = [b"".join(parts)]
-            self._loose = 1
+            self._unjoined_parts = 1
         return parts[0]
 
-    def _trim(self) -> None:
-        """Free the memory of messages that ``next`` has returned."""
-        if self._at:
-            self._parts[0] = self._parts[0][self._at :]
-            self._at = 0
+    def _drop_consumed_bytes(self) -> None:
+        """Free the memory of messages that ``next_message`` has returned."""
+        if self._offset:
+            self._parts[0] = self._parts[0][self._offset :]
+            self._offset = 0
 
-    def _unpack(self, flag: int, message: bytes) -> bytes:
+    def _decompress(self, flag: int, message: bytes) -> bytes:
         if flag != 1:
             raise RpcError(Code.INTERNAL, f"grpc: received unexpected payload format {flag}")
         if not self._gzip:
@@ -150,18 +152,18 @@ class Inbox:
         return gunzip(message, self._limit)
 
 
-def gunzip(packed: bytes, limit: int) -> bytes:
+def gunzip(compressed: bytes, limit: int) -> bytes:
     """Decompress a message. At most ``limit + 1`` bytes of the content are held in memory.
 
-    Raises RpcError like ``Inbox.next``.
+    Raises RpcError like ``GrpcMessageDecoder.next_message``.
     """
     out = b""
-    for _ in range(_MAX_MEMBERS):
-        inflate = zlib.decompressobj(_GZIP)
+    for _ in range(_MAX_GZIP_MEMBERS):
+        decompressor = zlib.decompressobj(_GZIP_WBITS)
         try:
             # One byte above the limit shows that the message is too large. A few KB can decompress
             # to gigabytes.
-            out += inflate.decompress(packed, limit + 1 - len(out))
+            out += decompressor.decompress(compressed, limit + 1 - len(out))
         except zlib.error as error:
             raise RpcError(
                 Code.INTERNAL, f"grpc: failed to read decompressed data: {error}"
@@ -171,11 +173,11 @@ def gunzip(packed: bytes, limit: int) -> bytes:
                 Code.RESOURCE_EXHAUSTED,
                 f"grpc: received message after decompression larger than max {limit}",
             )
-        if not inflate.eof:
+        if not decompressor.eof:
             raise RpcError(Code.INTERNAL, "grpc: failed to read decompressed data: unexpected EOF")
-        packed = (
-            inflate.unused_data
+        compressed = (
+            decompressor.unused_data
         )  # a gzip stream may have several members (RFC 1952 section 2.2)
-        if not packed:
+        if not compressed:
             return out
     raise RpcError(Code.INTERNAL, "grpc: failed to read decompressed data: too many gzip members")

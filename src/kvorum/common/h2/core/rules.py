@@ -1,6 +1,6 @@
 """Which frame types are allowed in which stream state: the receiving side of RFC 9113 section 5.1.
 
-``RULES`` is the same for client and server. Combinations of frame type and state that it does not
+``FRAME_RULES`` is the same for client and server. Combinations of frame type and state that it does not
 contain are allowed. ``endpoint`` applies the verdicts.
 """
 
@@ -40,7 +40,7 @@ class StreamState(IntEnum):
     CLOSED = 5
 
 
-class Action(IntEnum):
+class FrameAction(IntEnum):
     """What happens to a frame. An error ends its stream or the whole connection."""
 
     ACCEPT = 0
@@ -49,70 +49,102 @@ class Action(IntEnum):
     CONNECTION_ERROR = 3
 
 
-class Verdict(NamedTuple):
+class FrameRule(NamedTuple):
     """What to do with a frame. ``code`` is the error code to send to the peer, if it is an error.
     ``section`` is the rule in RFC 9113, for the error message."""
 
-    action: Action
+    action: FrameAction
     code: ErrorCode
     section: str
 
 
-ACCEPT: Final = Verdict(Action.ACCEPT, ErrorCode.NO_ERROR, "")
+ACCEPT: Final = FrameRule(FrameAction.ACCEPT, ErrorCode.NO_ERROR, "")
 
-_PROTOCOL = ErrorCode.PROTOCOL_ERROR
-_CLOSED = ErrorCode.STREAM_CLOSED
-
-
-def _ignore(section: str) -> Verdict:
-    return Verdict(Action.IGNORE, ErrorCode.NO_ERROR, section)
+_PROTOCOL_ERROR = ErrorCode.PROTOCOL_ERROR
+_STREAM_CLOSED = ErrorCode.STREAM_CLOSED
 
 
-def _stream(code: ErrorCode, section: str) -> Verdict:
-    return Verdict(Action.STREAM_ERROR, code, section)
+def _ignore_frame_rule(section: str) -> FrameRule:
+    return FrameRule(FrameAction.IGNORE, ErrorCode.NO_ERROR, section)
 
 
-def _connection(code: ErrorCode, section: str) -> Verdict:
-    return Verdict(Action.CONNECTION_ERROR, code, section)
+def _stream_error_rule(code: ErrorCode, section: str) -> FrameRule:
+    return FrameRule(FrameAction.STREAM_ERROR, code, section)
 
 
-RULES: Final[dict[tuple[int, StreamState], Verdict]] = {
-    (DATA, StreamState.ZERO): _connection(_PROTOCOL, "6.1: DATA belongs to a stream"),
-    (DATA, StreamState.IDLE): _connection(_PROTOCOL, "5.1: only HEADERS and PRIORITY while idle"),
-    (DATA, StreamState.ENDED): _stream(_CLOSED, "5.1: nothing after END_STREAM"),
-    (DATA, StreamState.LINGERING): _ignore("5.1: may have been sent before our RST_STREAM arrived"),
-    (DATA, StreamState.CLOSED): _stream(_CLOSED, "6.1: stream neither open nor half-closed"),
-    (HEADERS, StreamState.ZERO): _connection(_PROTOCOL, "6.2: HEADERS belongs to a stream"),
-    (HEADERS, StreamState.ENDED): _stream(_CLOSED, "5.1: nothing after END_STREAM"),
-    (HEADERS, StreamState.LINGERING): _ignore(
+def _connection_error_rule(code: ErrorCode, section: str) -> FrameRule:
+    return FrameRule(FrameAction.CONNECTION_ERROR, code, section)
+
+
+FRAME_RULES: Final[dict[tuple[int, StreamState], FrameRule]] = {
+    (DATA, StreamState.ZERO): _connection_error_rule(
+        _PROTOCOL_ERROR, "6.1: DATA belongs to a stream"
+    ),
+    (DATA, StreamState.IDLE): _connection_error_rule(
+        _PROTOCOL_ERROR, "5.1: only HEADERS and PRIORITY while idle"
+    ),
+    (DATA, StreamState.ENDED): _stream_error_rule(_STREAM_CLOSED, "5.1: nothing after END_STREAM"),
+    (DATA, StreamState.LINGERING): _ignore_frame_rule(
         "5.1: may have been sent before our RST_STREAM arrived"
     ),
-    (HEADERS, StreamState.CLOSED): _connection(_PROTOCOL, "5.1.1: a new stream needs a higher id"),
-    (PRIORITY, StreamState.ZERO): _connection(_PROTOCOL, "6.3: PRIORITY belongs to a stream"),
-    (RST_STREAM, StreamState.ZERO): _connection(_PROTOCOL, "6.4: RST_STREAM belongs to a stream"),
-    (RST_STREAM, StreamState.IDLE): _connection(_PROTOCOL, "6.4: not allowed while idle"),
-    (RST_STREAM, StreamState.LINGERING): _ignore("5.1: crossing with our own"),
-    (RST_STREAM, StreamState.CLOSED): _ignore("5.1: the peer may not know yet that it is closed"),
-    (PUSH_PROMISE, StreamState.ZERO): _connection(
-        _PROTOCOL, "6.6: PUSH_PROMISE belongs to a stream"
+    (DATA, StreamState.CLOSED): _stream_error_rule(
+        _STREAM_CLOSED, "6.1: stream neither open nor half-closed"
     ),
-    (WINDOW_UPDATE, StreamState.IDLE): _connection(
-        _PROTOCOL, "5.1: only HEADERS and PRIORITY while idle"
+    (HEADERS, StreamState.ZERO): _connection_error_rule(
+        _PROTOCOL_ERROR, "6.2: HEADERS belongs to a stream"
     ),
-    (WINDOW_UPDATE, StreamState.LINGERING): _ignore("5.1: the peer may not know yet"),
-    (WINDOW_UPDATE, StreamState.CLOSED): _ignore("5.1: the peer may not know yet"),
+    (HEADERS, StreamState.ENDED): _stream_error_rule(
+        _STREAM_CLOSED, "5.1: nothing after END_STREAM"
+    ),
+    (HEADERS, StreamState.LINGERING): _ignore_frame_rule(
+        "5.1: may have been sent before our RST_STREAM arrived"
+    ),
+    (HEADERS, StreamState.CLOSED): _connection_error_rule(
+        _PROTOCOL_ERROR, "5.1.1: a new stream needs a higher id"
+    ),
+    (PRIORITY, StreamState.ZERO): _connection_error_rule(
+        _PROTOCOL_ERROR, "6.3: PRIORITY belongs to a stream"
+    ),
+    (RST_STREAM, StreamState.ZERO): _connection_error_rule(
+        _PROTOCOL_ERROR, "6.4: RST_STREAM belongs to a stream"
+    ),
+    (RST_STREAM, StreamState.IDLE): _connection_error_rule(
+        _PROTOCOL_ERROR, "6.4: not allowed while idle"
+    ),
+    (RST_STREAM, StreamState.LINGERING): _ignore_frame_rule("5.1: crossing with our own"),
+    (RST_STREAM, StreamState.CLOSED): _ignore_frame_rule(
+        "5.1: the peer may not know yet that it is closed"
+    ),
+    (PUSH_PROMISE, StreamState.ZERO): _connection_error_rule(
+        _PROTOCOL_ERROR, "6.6: PUSH_PROMISE belongs to a stream"
+    ),
+    (WINDOW_UPDATE, StreamState.IDLE): _connection_error_rule(
+        _PROTOCOL_ERROR, "5.1: only HEADERS and PRIORITY while idle"
+    ),
+    (WINDOW_UPDATE, StreamState.LINGERING): _ignore_frame_rule("5.1: the peer may not know yet"),
+    (WINDOW_UPDATE, StreamState.CLOSED): _ignore_frame_rule("5.1: the peer may not know yet"),
     # ``endpoint`` handles the CONTINUATION frames of incomplete headers before it uses this table.
-    (CONTINUATION, StreamState.ZERO): _connection(_PROTOCOL, "6.10: no headers to continue"),
+    (CONTINUATION, StreamState.ZERO): _connection_error_rule(
+        _PROTOCOL_ERROR, "6.10: no headers to continue"
+    ),
 }
 for _state in StreamState:
     if _state is not StreamState.ZERO:
-        RULES[SETTINGS, _state] = _connection(_PROTOCOL, "6.5: SETTINGS belongs to the connection")
-        RULES[PUSH_PROMISE, _state] = _connection(_PROTOCOL, "8.4: push is disabled")
-        RULES[PING, _state] = _connection(_PROTOCOL, "6.7: PING belongs to the connection")
-        RULES[GOAWAY, _state] = _connection(_PROTOCOL, "6.8: GOAWAY belongs to the connection")
-        RULES[CONTINUATION, _state] = RULES[CONTINUATION, StreamState.ZERO]
+        FRAME_RULES[SETTINGS, _state] = _connection_error_rule(
+            _PROTOCOL_ERROR, "6.5: SETTINGS belongs to the connection"
+        )
+        FRAME_RULES[PUSH_PROMISE, _state] = _connection_error_rule(
+            _PROTOCOL_ERROR, "8.4: push is disabled"
+        )
+        FRAME_RULES[PING, _state] = _connection_error_rule(
+            _PROTOCOL_ERROR, "6.7: PING belongs to the connection"
+        )
+        FRAME_RULES[GOAWAY, _state] = _connection_error_rule(
+            _PROTOCOL_ERROR, "6.8: GOAWAY belongs to the connection"
+        )
+        FRAME_RULES[CONTINUATION, _state] = FRAME_RULES[CONTINUATION, StreamState.ZERO]
 
-SIZES: Final[dict[int, int]] = {
+FIXED_PAYLOAD_SIZES: Final[dict[int, int]] = {
     PRIORITY: 5,  # 6.3; a wrong size is a stream error here, and a connection error for the others
     RST_STREAM: 4,  # 6.4
     PING: 8,  # 6.7
@@ -124,10 +156,12 @@ STATE_BITS: Final = 3
 assert max(StreamState) < 1 << STATE_BITS, max(StreamState)
 _states: Final = {int(state): state for state in StreamState}
 
-VERDICTS: Final[tuple[Verdict, ...]] = tuple(
-    RULES.get((kind, state), ACCEPT) if (state := _states.get(low)) is not None else ACCEPT
-    for kind in range(CONTINUATION + 1)
-    for low in range(1 << STATE_BITS)
+FRAME_RULE_TABLE: Final[tuple[FrameRule, ...]] = tuple(
+    FRAME_RULES.get((frame_type, state), ACCEPT)
+    if (state := _states.get(state_bits)) is not None
+    else ACCEPT
+    for frame_type in range(CONTINUATION + 1)
+    for state_bits in range(1 << STATE_BITS)
 )
-"""``RULES`` as a flat tuple, which allows faster lookups for every frame. The index is ``frame type
+"""``FRAME_RULES`` as a flat tuple, which allows faster lookups for every frame. The index is ``frame type
 << STATE_BITS | state``."""

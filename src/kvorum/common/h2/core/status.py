@@ -15,7 +15,7 @@ TIME_UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6
 
 # grpc-message may contain printable ASCII except the percent sign. All other bytes are escaped. So
 # are spaces at either end, which field values must not have (RFC 9113 section 8.2.1).
-_ESCAPED: Final = re.compile(rb"[^ -$&-~]|\A | \Z")
+_NEEDS_ESCAPE: Final = re.compile(rb"[^ -$&-~]|\A | \Z")
 
 
 class RpcError(Exception):
@@ -30,20 +30,20 @@ class RpcError(Exception):
         self.message = message
 
     def __str__(self) -> str:
-        name = Code(self.code).name if self.code in _CODES else str(self.code)
+        name = Code(self.code).name if self.code in _VALID_CODES else str(self.code)
         return f"{name}: {self.message}"
 
 
-_CODES: Final = frozenset(int(code) for code in Code)
+_VALID_CODES: Final = frozenset(int(code) for code in Code)
 
 
-def encode_message(message: str) -> bytes:
+def encode_status_message(message: str) -> bytes:
     """Return the value of grpc-message: percent-encoded UTF-8."""
     raw = message.encode("utf-8", "replace")
-    return _ESCAPED.sub(lambda found: b"%%%02X" % ord(found[0]), raw)
+    return _NEEDS_ESCAPE.sub(lambda match: b"%%%02X" % ord(match[0]), raw)
 
 
-def decode_message(raw: bytes) -> str:
+def decode_status_message(raw: bytes) -> str:
     """Decode a grpc-message value. Invalid UTF-8 is replaced, so that a malformed message does not
     hide its status."""
     if b"%" in raw:
@@ -62,7 +62,7 @@ def decode_timeout(raw: bytes) -> float | None:
     return int(digits) * unit
 
 
-def timeout_problem(raw: bytes) -> str:
+def describe_malformed_timeout(raw: bytes) -> str:
     """Return what is wrong with a malformed timeout, in grpc-go's words."""
     quoted = quote(raw.decode("utf-8", "replace"))
     if len(raw) < 2:
@@ -81,15 +81,15 @@ _MAX_TIMEOUT_VALUE: Final = 99_999_999  # gRPC allows eight digits
 def encode_timeout(seconds: float) -> bytes:
     """Return the value of grpc-timeout: at least a nanosecond, in the finest unit that fits."""
     # Never 0, because servers reject calls whose timeout has already expired.
-    left = max(seconds, 1e-9)
+    remaining = max(seconds, 1e-9)
     for unit, scale in (("n", 1e9), ("u", 1e6), ("m", 1e3), ("S", 1.0), ("M", 1 / 60)):
-        value = int(left * scale)
+        value = int(remaining * scale)
         if value <= _MAX_TIMEOUT_VALUE:
             return f"{max(value, 1)}{unit}".encode()
-    return b"%dH" % min(int(left / 3600), _MAX_TIMEOUT_VALUE)
+    return b"%dH" % min(int(remaining / 3600), _MAX_TIMEOUT_VALUE)
 
 
-def decode_binary(raw: bytes) -> bytes:
+def decode_binary_metadata(raw: bytes) -> bytes:
     """Decode a -bin value, which is base64 with or without padding. Raises ValueError if it is
     invalid."""
     try:
@@ -100,6 +100,6 @@ def decode_binary(raw: bytes) -> bytes:
         raise ValueError(str(error)) from None
 
 
-def is_grpc(content_type: bytes) -> bool:
+def is_grpc_content_type(content_type: bytes) -> bool:
     """Whether this is application/grpc, alone or with a subtype after ``+`` or ``;``."""
     return content_type.startswith(b"application/grpc") and content_type[16:17] in (b"", b"+", b";")

@@ -6,10 +6,18 @@ its response. Plain HTTP requests go through ``exchange`` (HTTP/2) or ``http1``,
 runs their handlers.
 """
 
-from kvorum.common.h2.server.call import Call
-from kvorum.common.h2.server.chunks import chunks
+from kvorum.common.h2.server.call import ServerCall
+from kvorum.common.h2.server.chunks import iter_body_chunks
 from kvorum.common.h2.server.http import HttpHandler, HttpRequest, HttpResponse
-from kvorum.common.h2.server.method import Method
+from kvorum.common.h2.server.method import GrpcMethod
 from kvorum.common.h2.server.server import GrpcServer
 
-__all__ = ["Call", "GrpcServer", "HttpHandler", "HttpRequest", "HttpResponse", "Method", "chunks"]
+__all__ = [
+    "GrpcMethod",
+    "GrpcServer",
+    "HttpHandler",
+    "HttpRequest",
+    "HttpResponse",
+    "ServerCall",
+    "iter_body_chunks",
+]

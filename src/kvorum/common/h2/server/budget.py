@@ -1,21 +1,21 @@
 """One limit for the memory of all requests and responses in progress, on all ports of a process.
 
-Each connection has an `Account`. Memory is of three kinds, which differ in who can free it:
+Each connection has an `MemoryAccount`. Memory is of three kinds, which differ in who can free it:
 
 - *Requests* that are being executed. The server frees them by itself, so new ones wait in their
   sockets (`MemoryBudget.is_congested`), and are refused only if that is not enough.
 - *Retained* memory, which a client keeps for as long as it likes: open streams, watches, calls that
   wait for a lock. More of it is refused, unless another client has far more.
 - *Buffered* bytes: incomplete requests and unsent responses. Large responses wait until there is
-  room (`Account.has_room`), and connections that make no progress meanwhile are closed.
+  room (`MemoryAccount.can_buffer`), and connections that make no progress meanwhile are closed.
 
-Every connection may always use `SMALL` bytes, so small requests are served whatever others do. If
+Every connection may always use `GUARANTEED_BYTES` bytes, so small requests are served whatever others do. If
 the total still exceeds the limit, connections are closed at once, as with Redis's
 ``maxmemory-clients``.
 
 The first two kinds are mostly small objects. Python cannot return a megabyte in which one of them
 has survived, nor use it for a large buffer. So buffers get less until the process has shrunk again
-(`MemoryBudget.unreturned`).
+(`MemoryBudget.unreturned_heap_bytes`).
 """
 
 from __future__ import annotations
@@ -26,42 +26,44 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
-from kvorum.common.h2.server.canceled import CanceledRequests
+from kvorum.common.h2.server.canceled import CanceledRequestTracker
 
-UNLIMITED: Final = 1 << 50
-SMALL: Final = 64 << 10
+UNLIMITED_BYTES: Final = 1 << 50
+GUARANTEED_BYTES: Final = 64 << 10
 """Bytes that a connection may retain, and also buffer, even if the budget is used up."""
 STALL_SECONDS: Final = 3.0
-PROGRESS_BYTES: Final = 256 << 10
-"""A connection with more than `SMALL` bytes in its buffers has stalled if it has not transferred
+MIN_PROGRESS_BYTES: Final = 256 << 10
+"""A connection with more than `GUARANTEED_BYTES` bytes in its buffers has stalled if it has not transferred
 this many bytes in `STALL_SECONDS`."""
-MAX_CALLS: Final = 2048
+CONGESTION_CALLS: Final = 2048
 """With more running calls than this, the budget is congested however small they are, because a new
 call may have to wait for all of them."""
-MAX_CHARGED: Final = 32 << 20
+CONGESTION_CHARGED_BYTES: Final = 32 << 20
 """The same for the extra work of running calls, in the bytes of `Call.charge`: about 100 ms."""
-PAUSE_SECONDS: Final = 2.0
+MAX_PAUSE_SECONDS: Final = 2.0
 """Large requests stop waiting if the budget has been congested for this long without a break."""
 _WAKE_BYTES: Final = 16 << 10
 """Those who wait for memory are checked again when this much was freed, and every second."""
-_WAKE_COUNT: Final = 256
+_MAX_WAKEUPS_PER_ITERATION: Final = 256
 """Maximum number of callbacks per turn of the event loop."""
 
 Callback = Callable[[], None]
 
 
-def _do_nothing() -> None:
+def _noop() -> None:
     pass
 
 
 class MemoryBudget:
-    """Divides ``limit`` bytes among connections. Call `sweep` every second.
+    """Divides ``limit`` bytes among connections. Call `run_periodic_checks` every second.
 
     ``refused`` counts the requests that were refused, and ``evicted`` the connections that were
     closed. ``peak`` is the highest use since the owner has last reset it.
     """
 
-    def __init__(self, limit: int = UNLIMITED, clock: Callable[[], float] = monotonic) -> None:
+    def __init__(
+        self, limit: int = UNLIMITED_BYTES, clock: Callable[[], float] = monotonic
+    ) -> None:
         self.limit = limit
         self.requests = 0
         self.calls = 0
@@ -79,26 +81,26 @@ class MemoryBudget:
         self.clock = clock
         # The last eighth is for the small amounts that are never refused.
         self.soft_limit = limit - limit // 8
-        self.accounts: set[Account] = set()
-        self.waiting: OrderedDict[Account, None] = OrderedDict()
+        self.accounts: set[MemoryAccount] = set()
+        self.waiting: OrderedDict[MemoryAccount, None] = OrderedDict()
         self._paused: OrderedDict[Callback, None] = OrderedDict()
-        self._canceled = CanceledRequests()
+        self._canceled = CanceledRequestTracker()
         self._freed = self._canceled.freed
-        self._is_waking = False
+        self._is_wakeup_scheduled = False
         self._peak_since_wake = 0
         self._uncongested_at = clock()
         self._is_stuck = False
         # An upper bound for what one connection retains, which spares most refusals a search.
-        self.most_retained = 0
+        self.max_retained = 0
 
     @property
     def used(self) -> int:
         return self.requests + self.retained + self.buffered
 
-    def unreturned(self, own: int) -> int:
-        """Return the freed bytes that are not available to a connection that has buffered ``own``.
+    def unreturned_heap_bytes(self, own_bytes: int) -> int:
+        """Return the freed bytes that are not available to a connection that has buffered ``own_bytes``.
         If others have buffered little, that is 0, so that the largest response always fits."""
-        if self.buffered - own <= self.limit // 8:
+        if self.buffered - own_bytes <= self.limit // 8:
             return 0
         # Any busy process keeps some, which is no reason to close connections.
         heap = min(self.object_heap - self.limit // 8, self.limit // 2)
@@ -112,10 +114,10 @@ class MemoryBudget:
     @property
     def is_congested(self) -> bool:
         """Whether clients with many running requests should wait."""
-        return self.charged > MAX_CHARGED or self._has_many_requests()
+        return self.charged > CONGESTION_CHARGED_BYTES or self._has_many_requests()
 
     def _has_many_requests(self) -> bool:
-        return self.calls > MAX_CALLS or self.requests > self._request_limit() // 2
+        return self.calls > CONGESTION_CALLS or self.requests > self._request_limit() // 2
 
     @property
     def delays_large_requests(self) -> bool:
@@ -123,134 +125,150 @@ class MemoryBudget:
 
     def reserve(self, size: int) -> bool:
         """Add to ``requests``, or return False if there is no room. The caller subtracts the size
-        when the request ends, or passes it to `cancel`."""
+        when the request ends, or passes it to `track_canceled_request`."""
         total = self.requests + size
         # The first condition spares the usual request the rest.
-        if total > SMALL and self.requests > SMALL:
-            spare = self.limit // 8 if size <= SMALL else 0
-            if total > self._request_limit() + spare:
+        if total > GUARANTEED_BYTES and self.requests > GUARANTEED_BYTES:
+            headroom = self.limit // 8 if size <= GUARANTEED_BYTES else 0
+            if total > self._request_limit() + headroom:
                 self.refused += 1
                 return False
         self.requests = total
         return True
 
-    def cancel(self, size: int) -> object:
+    def track_canceled_request(self, size: int) -> object:
         """Keep counting a request whose client has given up, because it may still be in a queue.
         Return an object to store with the request. The size is subtracted when that is freed."""
         return self._canceled.add(size, self.clock())
 
-    def pause(self, resume: Callback) -> None:
+    def wait_until_uncongested(self, resume: Callback) -> None:
         """Call ``resume`` once, when large requests no longer have to wait."""
         self._paused[resume] = None
 
-    def cancel_pause(self, resume: Callback) -> None:
+    def cancel_congestion_wait(self, resume: Callback) -> None:
         self._paused.pop(resume, None)
 
     # Enforcement
 
-    def update(self) -> None:
+    def on_usage_changed(self) -> None:
         """React to a change: close connections, or wake those who wait."""
         if self._freed:
-            self.requests -= self._canceled.collect()
+            self.requests -= self._canceled.pop_freed_bytes()
         used = self.used
         self.peak = max(self.peak, used)
         self.object_heap = max(self.object_heap, used - self.buffered)
         if used > self.limit:
-            self._evict(list(self.accounts), self.soft_limit)
+            self._evict_connections(list(self.accounts), self.soft_limit)
         elif self.waiting or self._paused:
             if used < self._peak_since_wake - _WAKE_BYTES:
-                self._wake_soon()
+                self._schedule_wakeup()
             self._peak_since_wake = max(self._peak_since_wake, used)
 
-    def limit_buffers(self) -> None:
+    def enforce_buffer_limit(self) -> None:
         """Close connections if their buffers do not fit beside the `unreturned` memory."""
-        if self.used + self.unreturned(0) > self.limit:
-            large = [one for one in self.accounts if one.buffered > SMALL]
-            if large and (unreturned := self.unreturned(max(one.buffered for one in large))):
-                self._evict(large, self.soft_limit - unreturned)
+        if self.used + self.unreturned_heap_bytes(0) > self.limit:
+            large = [account for account in self.accounts if account.buffered > GUARANTEED_BYTES]
+            if large and (
+                unreturned := self.unreturned_heap_bytes(max(account.buffered for account in large))
+            ):
+                self._evict_connections(large, self.soft_limit - unreturned)
 
-    def sweep(self) -> None:
+    def run_periodic_checks(self) -> None:
         """Close stalled connections if others are waiting for their memory."""
         now = self.clock()
-        self.requests -= self._canceled.expire(now)
+        self.requests -= self._canceled.pop_expired_bytes(now)
         if not self._has_many_requests():
             self._uncongested_at = now
-        self._is_stuck = now - self._uncongested_at >= PAUSE_SECONDS
+        self._is_stuck = now - self._uncongested_at >= MAX_PAUSE_SECONDS
         if self.waiting:
-            stalled = [one for one in self.accounts if one.stalled_for(now) >= STALL_SECONDS]
-            self._evict(stalled, (self.limit - self.unreturned(0)) // 2)
-        self.update()
+            stalled = [
+                account
+                for account in self.accounts
+                if account.stalled_seconds(now) >= STALL_SECONDS
+            ]
+            self._evict_connections(stalled, (self.limit - self.unreturned_heap_bytes(0)) // 2)
+        self.on_usage_changed()
         if self.waiting or self._paused:
-            self._wake_soon()
+            self._schedule_wakeup()
 
-    def _evict(self, accounts: list[Account], target: int) -> None:
+    def _evict_connections(self, accounts: list[MemoryAccount], target: int) -> None:
         """Close connections until at most ``target`` bytes are in use, starting with those that
         have buffered the most for the longest time. Connections of other members come last, unless
         they use more than a quarter of the budget."""
         now = self.clock()
-        spare_peers = sum(one.buffered for one in accounts if one.is_peer) <= self.limit // 4
+        protect_peers = (
+            sum(account.buffered for account in accounts if account.is_peer) <= self.limit // 4
+        )
 
-        def rank(one: Account) -> tuple[bool, float, int]:
-            byte_seconds = one.buffered * one.stalled_for(now)
-            return not (one.is_peer and spare_peers), byte_seconds, one.buffered + one.retained
+        def eviction_priority(account: MemoryAccount) -> tuple[bool, float, int]:
+            byte_seconds = account.buffered * account.stalled_seconds(now)
+            return (
+                not (account.is_peer and protect_peers),
+                byte_seconds,
+                account.buffered + account.retained,
+            )
 
-        for account in sorted(accounts, key=rank, reverse=True):
+        for account in sorted(accounts, key=eviction_priority, reverse=True):
             if self.used <= target:
                 break
             if account.buffered or account.retained:
                 self._disconnect(account)
 
-    def evict_larger(self, retained: int) -> bool:
+    def evict_largest_retainer(self, retained: int) -> bool:
         """Close the connection that retains the most, if that is more than twice ``retained``.
         Return whether there was one. Otherwise, a few connections could keep all others out."""
-        if self.most_retained <= 2 * retained or not self.accounts:
+        if self.max_retained <= 2 * retained or not self.accounts:
             return False
-        largest = max(self.accounts, key=lambda one: one.retained)
-        self.most_retained = largest.retained
+        largest = max(self.accounts, key=lambda account: account.retained)
+        self.max_retained = largest.retained
         if largest.retained <= 2 * retained:
             return False
         self._disconnect(largest)
         return True
 
-    def _disconnect(self, account: Account) -> None:
+    def _disconnect(self, account: MemoryAccount) -> None:
         self.evicted += 1
         account.close()
         account.disconnect()
         if self.waiting or self._paused:
-            self._wake_soon()
+            self._schedule_wakeup()
 
-    def _wake_soon(self) -> None:
-        if not self._is_waking:
-            self._is_waking = True
-            asyncio.get_running_loop().call_soon(self._wake)
+    def _schedule_wakeup(self) -> None:
+        if not self._is_wakeup_scheduled:
+            self._is_wakeup_scheduled = True
+            asyncio.get_running_loop().call_soon(self._wake_waiters)
 
-    def _wake(self) -> None:
+    def _wake_waiters(self) -> None:
         """Wake those for whom there is room. Connections take turns."""
-        self._is_waking = False
+        self._is_wakeup_scheduled = False
         self._peak_since_wake = self.used
-        due: list[Callback] = []
+        ready: list[Callback] = []
         if not self._has_many_requests():
             self._uncongested_at, self._is_stuck = self.clock(), False
-        while self._paused and len(due) < _WAKE_COUNT and not self.delays_large_requests:
-            due.append(self._paused.popitem(last=False)[0])
-        promised = 0
+        while (
+            self._paused
+            and len(ready) < _MAX_WAKEUPS_PER_ITERATION
+            and not self.delays_large_requests
+        ):
+            ready.append(self._paused.popitem(last=False)[0])
+        pending_bytes = 0
         for account in list(self.waiting):
-            if len(due) >= _WAKE_COUNT:
+            if len(ready) >= _MAX_WAKEUPS_PER_ITERATION:
                 break
-            promised += account.take_due(due, promised)
+            pending_bytes += account.pop_ready_waiters(ready, pending_bytes)
         loop = asyncio.get_running_loop()
-        for callback in due:
+        for callback in ready:
             loop.call_soon(callback)
-        if due:
-            self._wake_soon()  # they may not use the room
+        if ready:
+            self._schedule_wakeup()  # they may not use the room
 
 
-class Account:
+class MemoryAccount:
     """The memory of one connection. ``disconnect`` is called if the budget closes it, and must not
     run any handlers before it returns. ``is_peer`` means that it is on the port for members."""
 
     def __init__(
-        self, budget: MemoryBudget, disconnect: Callback = _do_nothing, *, is_peer: bool = False
+        self, budget: MemoryBudget, disconnect: Callback = _noop, *, is_peer: bool = False
     ) -> None:
         self.budget = budget
         self.disconnect = disconnect
@@ -278,37 +296,37 @@ class Account:
         budget.waiting.pop(self, None)
         budget.accounts.discard(self)
 
-    def report(self, in_buffers: int, in_streams: int, transferred: int = 0) -> None:
+    def report_usage(self, in_buffers: int, in_streams: int, transferred: int = 0) -> None:
         """Record the bytes that the connection now has in its buffers and for its open streams, and
         those that it has sent or received since the last call."""
         if self._is_closed:
             return
-        if in_buffers > SMALL:
+        if in_buffers > GUARANTEED_BYTES:
             self._transferred += transferred
-            if self._in_buffers <= SMALL or self._transferred >= PROGRESS_BYTES:
+            if self._in_buffers <= GUARANTEED_BYTES or self._transferred >= MIN_PROGRESS_BYTES:
                 self._progress_at, self._transferred = self.budget.clock(), 0
         self.add_retained(in_streams - self._in_streams)
         change = in_buffers - self._in_buffers
         self._in_buffers, self._in_streams = in_buffers, in_streams
-        self.buffer(change)
+        self.add_buffered(change)
 
-    def stalled_for(self, now: float) -> float:
+    def stalled_seconds(self, now: float) -> float:
         """Return for how many seconds the connection's buffers have been full without progress."""
-        return now - self._progress_at if self._in_buffers > SMALL else 0.0
+        return now - self._progress_at if self._in_buffers > GUARANTEED_BYTES else 0.0
 
     # Retained memory
 
     def can_retain(self, size: int) -> bool:
         """Whether the client may keep ``size`` more bytes. It must leave an eighth of what it could
         get to others."""
-        budget, own = self.budget, self.retained + size
+        budget, own_bytes = self.budget, self.retained + size
         free = budget.limit * 3 // 4 - budget.retained - size
-        return not self._is_closed and (own <= SMALL or own <= 7 * free)
+        return not self._is_closed and (own_bytes <= GUARANTEED_BYTES or own_bytes <= 7 * free)
 
     def retain(self, size: int) -> bool:
         """Add to ``retained``, or return False if this client has its share."""
         while not self.can_retain(size):
-            if self._is_closed or not self.budget.evict_larger(self.retained + size):
+            if self._is_closed or not self.budget.evict_largest_retainer(self.retained + size):
                 self.budget.refused += 1
                 return False
         self.add_retained(size)
@@ -323,37 +341,49 @@ class Account:
             budget = self.budget
             self.retained += size
             budget.retained += size
-            budget.most_retained = max(budget.most_retained, self.retained)
+            budget.max_retained = max(budget.max_retained, self.retained)
 
     # Buffered bytes
 
-    def buffer(self, size: int) -> None:
+    def add_buffered(self, size: int) -> None:
         """Count bytes of requests or responses that are kept outside of the connection's buffers.
         A negative size means that they were freed."""
         if not self._is_closed:
             self.buffered += size
             self.budget.buffered += size
-            self.budget.update()
-            if size > 0 and self.buffered > SMALL:
-                self.budget.limit_buffers()
+            self.budget.on_usage_changed()
+            if size > 0 and self.buffered > GUARANTEED_BYTES:
+                self.budget.enforce_buffer_limit()
 
-    def has_room(self, size: int, promised: int = 0) -> bool:
+    def can_buffer(self, size: int, pending_bytes: int = 0) -> bool:
         """Whether a response of this size may be buffered now. A connection may buffer as much as
-        it leaves free. ``promised`` bytes are about to be used by others."""
-        own, budget = self.buffered, self.budget
-        if own + size <= SMALL:
+        it leaves free. ``pending_bytes`` bytes are about to be used by others."""
+        own_bytes, budget = self.buffered, self.budget
+        if own_bytes + size <= GUARANTEED_BYTES:
             return not self._is_closed
         # Without this, a response could wait forever for memory that clients retain.
-        is_next = own <= budget.limit // 64 and budget.buffered + promised <= budget.limit // 16
-        fits = own + size <= budget.soft_limit - budget.used - budget.unreturned(own) - promised
+        is_next = (
+            own_bytes <= budget.limit // 64
+            and budget.buffered + pending_bytes <= budget.limit // 16
+        )
+        fits = (
+            own_bytes + size
+            <= budget.soft_limit
+            - budget.used
+            - budget.unreturned_heap_bytes(own_bytes)
+            - pending_bytes
+        )
         return (fits or is_next) and not self._is_closed
 
-    def has_spare_room(self, size: int) -> bool:
+    def can_buffer_optional(self, size: int) -> bool:
         """Whether bytes may be buffered that could also be read again when they are needed."""
-        own, budget = self.buffered + size, self.budget
-        return own <= SMALL or own <= (budget.limit - budget.unreturned(0)) // 2 - budget.used
+        own_bytes, budget = self.buffered + size, self.budget
+        return (
+            own_bytes <= GUARANTEED_BYTES
+            or own_bytes <= (budget.limit - budget.unreturned_heap_bytes(0)) // 2 - budget.used
+        )
 
-    def wait(self, size: int, callback: Callback) -> None:
+    def wait_for_memory(self, size: int, callback: Callback) -> None:
         """Call ``callback`` once, in a later turn, when there is probably room for ``size``."""
         if not self._is_closed:
             self._waiting[callback] = size
@@ -364,15 +394,15 @@ class Account:
         if not self._waiting:
             self.budget.waiting.pop(self, None)
 
-    def take_due(self, due: list[Callback], promised: int) -> int:
-        """Move the callbacks for which there is room to ``due``, and return their total size."""
-        taken = 0
-        while self._waiting and len(due) < _WAKE_COUNT:
+    def pop_ready_waiters(self, ready: list[Callback], pending_bytes: int) -> int:
+        """Move the callbacks for which there is room to ``ready``, and return their total size."""
+        total = 0
+        while self._waiting and len(ready) < _MAX_WAKEUPS_PER_ITERATION:
             callback, size = next(iter(self._waiting.items()))
-            if not self.has_room(taken + size, promised):
+            if not self.can_buffer(total + size, pending_bytes):
                 break
             self.budget.waiting.move_to_end(self)
             self.cancel_wait(callback)
-            due.append(callback)
-            taken += size
-        return taken
+            ready.append(callback)
+            total += size
+        return total

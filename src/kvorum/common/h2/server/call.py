@@ -13,76 +13,81 @@ from kvorum.common.h2.core.frames import (
     END_STREAM,
     HEADERS,
     ErrorCode,
-    headers,
-    rst_stream,
+    encode_headers_frames,
+    encode_rst_stream,
 )
-from kvorum.common.h2.core.hpack import encode
-from kvorum.common.h2.core.message import Inbox, message_prefix
-from kvorum.common.h2.core.status import RpcError, encode_message
+from kvorum.common.h2.core.hpack import encode_header_block
+from kvorum.common.h2.core.message import GrpcMessageDecoder, encode_message_prefix
+from kvorum.common.h2.core.status import RpcError, encode_status_message
 from kvorum.common.h2.core.stream import Stream
-from kvorum.common.h2.server.budget import Account
-from kvorum.common.h2.server.heads import RequestHead, refusal_block
-from kvorum.common.h2.server.method import Method
+from kvorum.common.h2.server.budget import MemoryAccount
+from kvorum.common.h2.server.heads import RequestHeaders, encode_trailers_only
+from kvorum.common.h2.server.method import GrpcMethod
 from kvorum.common.types import ANONYMOUS, Certificate
 
 if TYPE_CHECKING:
     from kvorum.common.h2.server.connection import ServerConnection
 
-_HEAD_BLOCK: Final = encode([(b":status", b"200"), (b"content-type", b"application/grpc")])
-_OK_BLOCK: Final = encode([(b"grpc-status", b"0")])
+_HEADER_BLOCK: Final = encode_header_block(
+    [(b":status", b"200"), (b"content-type", b"application/grpc")]
+)
+_OK_BLOCK: Final = encode_header_block([(b"grpc-status", b"0")])
 _OK_FLAGS: Final = END_HEADERS | END_STREAM
 
-# ``Call.reply`` sends three pieces: the response headers together with the DATA frame's header and
+# ``ServerCall.reply`` sends three pieces: the response headers together with the DATA frame's header and
 # the message's prefix; the message; and the trailers. Only the stream id and the lengths differ
 # between replies, so a single ``pack`` of a prepared ``Struct`` builds each of the small pieces.
-_REPLY_HEAD: Final = Struct(f">IBI{len(_HEAD_BLOCK)}sIBIBI")
-_HEAD_WORD: Final = len(_HEAD_BLOCK) << 8 | HEADERS
-_REPLY_TAIL: Final = Struct(f">IBI{len(_OK_BLOCK)}s")
-_TAIL_WORD: Final = len(_OK_BLOCK) << 8 | HEADERS
-_pack_head: Final = _REPLY_HEAD.pack
-_pack_tail: Final = _REPLY_TAIL.pack
+_REPLY_HEADERS: Final = Struct(f">IBI{len(_HEADER_BLOCK)}sIBIBI")
+_HEADERS_WORD: Final = len(_HEADER_BLOCK) << 8 | HEADERS
+_REPLY_TRAILERS: Final = Struct(f">IBI{len(_OK_BLOCK)}s")
+_TRAILERS_WORD: Final = len(_OK_BLOCK) << 8 | HEADERS
+_pack_headers: Final = _REPLY_HEADERS.pack
+_pack_trailers: Final = _REPLY_TRAILERS.pack
 
 # grpc-go's message for a unary call with no request or with two.
-_CARDINALITY: Final = "cardinality violation: "
+_CARDINALITY_ERROR: Final = "cardinality violation: "
 
-MAX_ASKED: Final = 1024
+MAX_REQUEST_PREFIX_BYTES: Final = 1024
 """Maximum bytes to keep of a sampled call's first message, which is enough to see the keys in
 it."""
 
-MAX_BACKLOG: Final = 1 << 20
-"""Unsent bytes of a stream at which it is no longer `Call.writable`. This is enough for a burst."""
-CALL_MEMORY: Final = 4096
+MAX_BACKLOG_BYTES: Final = 1 << 20
+"""Unsent bytes of a stream at which it is no longer `ServerCall.can_write`. This is enough for a burst."""
+CALL_MEMORY_BYTES: Final = 4096
 """The bytes that a running call needs, in addition to its request."""
 REQUEST_COPIES: Final = 3
 """How often a request is in memory: as received, parsed, and in its entry for the log."""
 
-_STATUS_CACHE: Final = 256
-_STATUS_SIZE: Final = 512  # longer messages are not cached
-_blocks: dict[tuple[int, str, bool], bytes] = {}
+_STATUS_CACHE_ENTRIES: Final = 256
+_MAX_CACHED_STATUS_LENGTH: Final = 512  # longer messages are not cached
+_status_cache: dict[tuple[int, str, bool], bytes] = {}
 
 
-def status_block(code: int, message: str, *, alone: bool) -> bytes:
-    """Return the encoded trailers that end a call with this status. ``alone`` means that no
+def encode_status_trailers(code: int, message: str, *, trailers_only: bool) -> bytes:
+    """Return the encoded trailers that end a call with this status. ``trailers_only`` means that no
     response headers were sent, so that their fields are included. The blocks are cached, because
     the same errors occur repeatedly."""
-    key = (code, message, alone)
-    block = _blocks.get(key)
+    key = (code, message, trailers_only)
+    block = _status_cache.get(key)
     if block is None:
-        if alone:
-            block = refusal_block(code, message)
+        if trailers_only:
+            block = encode_trailers_only(code, message)
         else:
-            fields = [(b"grpc-status", b"%d" % code), (b"grpc-message", encode_message(message))]
-            block = encode(fields)
-        if len(message) <= _STATUS_SIZE:
+            fields = [
+                (b"grpc-status", b"%d" % code),
+                (b"grpc-message", encode_status_message(message)),
+            ]
+            block = encode_header_block(fields)
+        if len(message) <= _MAX_CACHED_STATUS_LENGTH:
             # The most frequent errors change over time. Clearing the cache is simpler than finding
             # old entries, and works as well.
-            if len(_blocks) >= _STATUS_CACHE:
-                _blocks.clear()
-            _blocks[key] = block
+            if len(_status_cache) >= _STATUS_CACHE_ENTRIES:
+                _status_cache.clear()
+            _status_cache[key] = block
     return block
 
 
-class Call(Stream):
+class ServerCall(Stream):
     """A gRPC call. A handler responds with ``reply`` or ``fail``, or with ``send`` and ``finish``,
     immediately or later, from anywhere in the event loop's thread. Once the call has ended, for
     whatever reason, these methods have no effect. They never raise exceptions, because the caller
@@ -90,7 +95,7 @@ class Call(Stream):
     received, so the connection is closed.
 
     The handler of a streaming method sets callbacks: ``on_message(bytes)``, ``on_end()`` when the
-    client has sent its last message, and ``on_writable()`` when ``writable`` may be true again.
+    client has sent its last message, and ``on_writable()`` when ``can_write`` may be true again.
     ``on_cancel()`` is called, also for unary calls, when the client has cancelled the call or
     disconnected, or when the deadline has passed.
 
@@ -98,40 +103,42 @@ class Call(Stream):
     check. ``code`` is the status of a completed call, and is guaranteed only for an `ObservedCall`.
     """
 
-    def __init__(self, conn: ServerConnection, sid: int, head: RequestHead, method: Method) -> None:
+    def __init__(
+        self, conn: ServerConnection, sid: int, request_headers: RequestHeaders, method: GrpcMethod
+    ) -> None:
         # The attributes from Stream.__init__ are repeated here, because calling it would slow down
         # every request.
         self.conn = conn
         self._server = conn
-        self.account: Account = conn.account
+        self.account: MemoryAccount = conn.account
         self.sid = sid
         self.peer_done = False
-        self.expected = head.content_length
+        self.remaining_length = request_headers.content_length
         self.awaits_message = True
         self.retained = 0
-        self.recv_left = conn.limits.stream_window
-        self.delta = 0
+        self.recv_window = conn.limits.stream_window
+        self.window_delta = 0
         self.backlog = 0
-        self._owed = 0
+        self._pending_credit = 0
         self._queue = None
-        self._tail = None
-        self._head = head
-        self._head_sent = False
+        self._final_frames = None
+        self._headers = request_headers
+        self._headers_sent = False
         self._done = False
-        self._inbox: Inbox | None = None
+        self._decoder: GrpcMessageDecoder | None = None
         self._paused = False
         self._uncredited = 0
         self._request: bytes | None = None
-        # What the call adds to the connection's ``under_way``.
+        # What the call adds to the connection's ``inflight_bytes``.
         self.cost = 0
-        self._charged = 0  # the part of it that comes from ``charge``
+        self._charged = 0  # the part of it that comes from ``charge_extra_cost``
         # The request's bytes in the memory budget: while it runs, and after ``retain_request``.
         self._reserved = 0
-        self._settled = 0
-        # Set once the call is canceled: see ``MemoryBudget.cancel``.
-        self._token: object = None
+        self._retained_request = 0
+        # Set once the call is canceled: see ``MemoryBudget.track_canceled_request``.
+        self._cancel_token: object = None
         self._is_pinned = False
-        self._waits_for_room = False
+        self._waits_for_memory = False
         self.method = method
         self.principal = ANONYMOUS
         self.slot: set[Any] | None = None
@@ -141,27 +148,27 @@ class Call(Stream):
         self.on_writable: Callable[[], None] | None = None
 
     def __repr__(self) -> str:
-        return f"<Call {self._head.path} stream {self.sid}{' done' if self._done else ''}>"
+        return f"<Call {self._headers.path} stream {self.sid}{' done' if self._done else ''}>"
 
     @property
     def path(self) -> str:
-        return self._head.path
+        return self._headers.path
 
     @property
     def token(self) -> str | None:
         """The authentication token from the client, or None if there is none."""
-        return self._head.token
+        return self._headers.token
 
     @property
     def metadata(self) -> list[tuple[str, str]]:
         """The header fields that the client has sent with the call, without gRPC's own (see
         RequestHead). Calls share the list, so do not change it."""
-        return self._head.metadata
+        return self._headers.metadata
 
     @property
     def timeout(self) -> float | None:
         """The seconds that the client has allowed for the whole call, or None without a limit."""
-        return self._head.timeout
+        return self._headers.timeout
 
     @property
     def done(self) -> bool:
@@ -191,31 +198,31 @@ class Call(Stream):
         if self._done:
             return
         try:
-            if not self._reply_at_once(message):
+            if not self._try_fast_reply(message):
                 self.send(message)
                 self.finish()
         except Exception as error:
-            self._server.broken(self, error)
+            self._server.on_send_error(self, error)
 
-    def _reply_at_once(self, message: bytes) -> bool:
+    def _try_fast_reply(self, message: bytes) -> bool:
         """Queue the headers, the message and the status in one step, and end the call. Return False
         and do nothing if the message does not fit into one frame now, or if this is not the simple
         case of one complete request and one response."""
         conn = self._server
         size = len(message)
-        framed = size + 5
+        framed_size = size + 5
         if (
-            framed > conn.room
-            or framed > conn.peer_frame
-            or framed > conn.peer_window + self.delta
-            or self._head_sent
-            or self._inbox is not None
+            framed_size > conn.send_quota
+            or framed_size > conn.peer_max_frame
+            or framed_size > conn.peer_window + self.window_delta
+            or self._headers_sent
+            or self._decoder is not None
             or not self.peer_done
             or self.retained
         ):
             return False
         self._done = True
-        conn.room -= framed
+        conn.send_quota -= framed_size
         sid = self.sid
         del conn.streams[sid]
         method = self.method
@@ -225,74 +232,80 @@ class Call(Stream):
             self.slot.discard(self)
         self._release_request()
         conn.out += (
-            _pack_head(_HEAD_WORD, END_HEADERS, sid, _HEAD_BLOCK, framed << 8, 0, sid, 0, size),
+            _pack_headers(
+                _HEADERS_WORD, END_HEADERS, sid, _HEADER_BLOCK, framed_size << 8, 0, sid, 0, size
+            ),
             message,
-            _pack_tail(_TAIL_WORD, _OK_FLAGS, sid, _OK_BLOCK),
+            _pack_trailers(_TRAILERS_WORD, _OK_FLAGS, sid, _OK_BLOCK),
         )
-        if conn.asleep:
+        if conn.needs_wake:
             conn.wake()
         return True
 
     @property
-    def takes_parts(self) -> bool:
+    def supports_partial_messages(self) -> bool:
         """Whether the call supports ``begin_message``."""
         return True
 
     def begin_message(self, size: int) -> None:
         """Start a message of ``size`` bytes that is never in memory as a whole. Pass its content to
-        ``send_part``, and then end the call."""
+        ``send_message_part``, and then end the call."""
         if not self._done:
-            self.start()
+            self.send_headers()
             self.method.sent += 1
-            self.send_part(message_prefix(size))
+            self.send_message_part(encode_message_prefix(size))
 
-    def send_part(self, part: bytes) -> None:
+    def send_message_part(self, part: bytes) -> None:
         if self._done or not part:
             return
         try:
             self.write(part)
         except Exception as error:
-            self._server.broken(self, error)
+            self._server.on_send_error(self, error)
 
-    def writable(self, size: int) -> bool:
+    def can_write(self, size: int) -> bool:
         """Whether to send ``size`` more bytes now. If not, because the client is behind or the
         memory budget has no room, ``on_writable`` will be called."""
-        return self.backlog < MAX_BACKLOG and self.has_room(size)
+        return self.backlog < MAX_BACKLOG_BYTES and self.can_buffer(size)
 
-    def has_room(self, size: int) -> bool:
-        """Like ``writable``, however far the client is behind."""
-        if self._waits_for_room or self._done:
+    def can_buffer(self, size: int) -> bool:
+        """Like ``can_write``, however far the client is behind."""
+        if self._waits_for_memory or self._done:
             return False
-        if self.account.has_room(size):
+        if self.account.can_buffer(size):
             return True
-        self._waits_for_room = True
-        self.account.wait(size, self._room_made)
+        self._waits_for_memory = True
+        self.account.wait_for_memory(size, self._on_memory_available)
         return False
 
-    def _room_made(self) -> None:
-        self._waits_for_room = False
-        self.drained()
+    def _on_memory_available(self) -> None:
+        self._waits_for_memory = False
+        self.on_drained()
 
-    def start(self) -> None:
+    def send_headers(self) -> None:
         """Send the response headers now. Otherwise, they are sent with the first message."""
-        if self._done or self._head_sent:
+        if self._done or self._headers_sent:
             return
-        self._head_sent = True
+        self._headers_sent = True
         conn = self._server
-        conn.send(headers(self.sid, _HEAD_BLOCK, end_stream=False, max_frame=conn.peer_frame))
+        conn.queue_frames(
+            encode_headers_frames(
+                self.sid, _HEADER_BLOCK, end_stream=False, max_frame=conn.peer_max_frame
+            )
+        )
 
     def send(self, message: bytes) -> None:
-        """Send one message of a stream. Check ``writable`` before sending a lot of data:
+        """Send one message of a stream. Check ``can_write`` before sending a lot of data:
         if the memory budget is exceeded, connections are closed."""
         if self._done:
             return
         try:
-            if not self._head_sent:
-                self.start()
+            if not self._headers_sent:
+                self.send_headers()
             self.method.sent += 1
             self.write_message(message)
         except Exception as error:
-            self._server.broken(self, error)
+            self._server.on_send_error(self, error)
 
     def finish(self) -> None:
         """End the call with status OK."""
@@ -307,30 +320,38 @@ class Call(Stream):
             try:
                 self._send_status(code, message)
             except Exception as error:
-                self._server.broken(self, error)
+                self._server.on_send_error(self, error)
 
     def _send_status(self, code: int, message: str) -> None:
-        alone = not self._head_sent
-        if code == 0 and alone:
-            self.start()
-            alone = False
+        trailers_only = not self._headers_sent
+        if code == 0 and trailers_only:
+            self.send_headers()
+            trailers_only = False
         self._record_end(code)
-        self._server.answers += 1
-        block = _OK_BLOCK if code == 0 else status_block(code, message, alone=alone)
-        if len(block) > self._server.peer_header_list:  # the client rejects headers of this size
+        self._server.response_count += 1
+        block = (
+            _OK_BLOCK
+            if code == 0
+            else encode_status_trailers(code, message, trailers_only=trailers_only)
+        )
+        if (
+            len(block) > self._server.peer_max_header_list
+        ):  # the client rejects headers of this size
             self.drop_backlog()
             self._server.reset_stream(self.sid, ErrorCode.INTERNAL_ERROR)
             return
-        tail = headers(self.sid, block, end_stream=True, max_frame=self._server.peer_frame)
+        final_frames = encode_headers_frames(
+            self.sid, block, end_stream=True, max_frame=self._server.peer_max_frame
+        )
         if not self.peer_done:
             # RFC 9113 section 8.1: the response is complete, and the rest of the request is not
             # needed.
-            tail += rst_stream(self.sid, ErrorCode.NO_ERROR)
-        self.finish_with(tail)
+            final_frames += encode_rst_stream(self.sid, ErrorCode.NO_ERROR)
+        self.finish_with_frames(final_frames)
 
     def _record_end(self, code: int) -> None:
         """Count the call by its status, and release its deadline and received data. This runs
-        whenever a call ends, except in ``_reply_at_once``."""
+        whenever a call ends, except in ``_try_fast_reply``."""
         self._done = True
         self.code = code
         self.awaits_message = False
@@ -339,19 +360,19 @@ class Call(Stream):
             self.slot.discard(self)
         if not self._is_pinned:
             self._release_request()
-        self._drop_inbox()
-        if self._waits_for_room:
-            self.account.cancel_wait(self._room_made)
+        self._drop_buffered_input()
+        if self._waits_for_memory:
+            self.account.cancel_wait(self._on_memory_available)
         # These usually refer to this call, and a cycle would keep its request in memory.
         self.on_message = self.on_end = self.on_writable = None
 
     # --- memory ---------------------------------------------------------------------------------
 
-    def reserve_for(self, message: bytes) -> None:
+    def reserve_request_memory(self, message: bytes) -> None:
         """Reserve the memory for running a request. Raises MemoryBudgetExhausted."""
-        self.reserve(CALL_MEMORY + REQUEST_COPIES * len(message))
+        self.reserve_memory(CALL_MEMORY_BYTES + REQUEST_COPIES * len(message))
 
-    def reserve(self, size: int) -> None:
+    def reserve_memory(self, size: int) -> None:
         """Reserve ``size`` bytes until the request has run. Raises MemoryBudgetExhausted."""
         if self._done:
             return
@@ -362,8 +383,8 @@ class Call(Stream):
             budget.calls += 1
         self._reserved += size
 
-    def retain(self, size: int) -> None:
-        """Keep ``size`` bytes until ``release`` or the call's end, which is up to the client.
+    def retain_memory(self, size: int) -> None:
+        """Keep ``size`` bytes until ``release_memory`` or the call's end, which is up to the client.
         Raises MemoryBudgetExhausted."""
         if self._done:
             return
@@ -375,23 +396,23 @@ class Call(Stream):
         """Count ``size`` more bytes for a call that was accepted, in the same way as its request.
         Raises MemoryBudgetExhausted."""
         if self._reserved:
-            self.reserve(size)
+            self.reserve_memory(size)
         elif not self._done:
             self.account.add_retained(size)
             self.retained += size
 
-    def release(self, size: int) -> None:
+    def release_memory(self, size: int) -> None:
         size = min(size, self.retained)  # 0 once the call has ended
         self.retained -= size
         self.account.release(size)
 
-    def charge(self, size: int) -> None:
+    def charge_extra_cost(self, size: int) -> None:
         """Count this unary call as ``size`` bytes larger, because it takes long to execute. Its
         client then cannot queue as many such calls ahead of everybody else's."""
         if self.cost:
-            size = min(size, self._server.limits.max_under_way)
+            size = min(size, self._server.limits.max_inflight_bytes)
             self.cost += size
-            self._server.under_way += size
+            self._server.inflight_bytes += size
             self._charged += size
             self.account.budget.charged += size
 
@@ -401,22 +422,22 @@ class Call(Stream):
         MemoryBudgetExhausted, but only if it ``may_refuse``."""
         size = self._reserved
         if may_refuse:
-            self.retain(size)
+            self.retain_memory(size)
         else:
             self.account.add_retained(size)
             self.retained += size
-        self._settled += size
+        self._retained_request += size
         self._release_reserved()
 
-    def settle(self, *, may_refuse: bool = True) -> None:
+    def exclude_from_inflight(self, *, may_refuse: bool = True) -> None:
         """Like ``retain_request``, and exclude this call from those for which the connection's
-        input waits (``Limits.max_under_way``). Handlers that wait for other clients, such as Lock,
+        input waits (``Limits.max_inflight_bytes``). Handlers that wait for other clients, such as Lock,
         do this, because their client may have to make another call, such as Unlock, before this one
         can end. So must calls that wait for their client's flow-control window."""
         self.retain_request(may_refuse=may_refuse)
         self._resume_input()
 
-    def pin(self) -> None:
+    def pin_as_running(self) -> None:
         """Count this call as running until ``unpin``, even if it is canceled, because its work can
         no longer be dropped. Otherwise, a client could queue any amount of work by canceling."""
         self._is_pinned = True
@@ -429,7 +450,7 @@ class Call(Stream):
     def _resume_input(self) -> None:
         had_cost = self.cost > 0
         self._release_request()
-        if had_cost and self._server.asleep:
+        if had_cost and self._server.needs_wake:
             self._server.wake()
 
     def _release_reserved(self) -> None:
@@ -442,27 +463,27 @@ class Call(Stream):
     def _release_request(self) -> None:
         self._release_reserved()
         if self.cost:
-            self._server.under_way -= self.cost
-            self._server.running -= 1
+            self._server.inflight_bytes -= self.cost
+            self._server.inflight_calls -= 1
             self.account.budget.charged -= self._charged
             self.cost = self._charged = 0
 
-    def _keep_request(self) -> None:
+    def _track_canceled_request(self) -> None:
         """Keep counting the request of a call that is being canceled, until the call is freed."""
-        budget, size = self.account.budget, self._reserved + self._settled
+        budget, size = self.account.budget, self._reserved + self._retained_request
         if size and not self._is_pinned:
             budget.requests += size
-            self._token = budget.cancel(size)
+            self._cancel_token = budget.track_canceled_request(size)
 
     def discard_input(self) -> None:
         """Free the undelivered messages, without ending the call."""
-        if self._inbox is not None:
-            self._inbox.discard()
+        if self._decoder is not None:
+            self._decoder.discard()
 
-    def _drop_inbox(self) -> None:
-        if self._inbox is not None:
-            self._server.recv_backlog -= self._inbox.held
-            self._inbox = None
+    def _drop_buffered_input(self) -> None:
+        if self._decoder is not None:
+            self._server.recv_backlog -= self._decoder.buffered_bytes
+            self._decoder = None
         self._take_request()
 
     def _take_request(self) -> bytes | None:
@@ -477,36 +498,36 @@ class Call(Stream):
         handler is notified."""
         if self._done:
             return
-        self._keep_request()
+        self._track_canceled_request()
         self.fail(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
-        self._cancelled()
+        self._notify_canceled()
 
-    def reset(self, code: int) -> None:
+    def on_reset(self, code: int) -> None:
         if self._done:
             return
-        self._keep_request()
+        self._track_canceled_request()
         self._record_end(Code.CANCELLED)
-        self._cancelled()
+        self._notify_canceled()
 
-    def _cancelled(self) -> None:
+    def _notify_canceled(self) -> None:
         on_cancel, self.on_cancel = self.on_cancel, None
         if on_cancel is not None:
-            self._tell(on_cancel)
+            self._run_callback(on_cancel)
 
-    def drained(self) -> None:
+    def on_drained(self) -> None:
         if self.on_writable is not None and not self._done:
-            self._tell(self.on_writable)
+            self._run_callback(self.on_writable)
 
-    def _tell(self, callback: Callable[..., None], *args: Any) -> None:
+    def _run_callback(self, callback: Callable[..., None], *args: Any) -> None:
         """Call a callback of the handler. An exception ends only this call."""
         try:
             callback(*args)
         except Exception as error:
-            self._server.handler_failed(self, error)
+            self._server.on_handler_error(self, error)
 
     # --- receiving ------------------------------------------------------------------------------
 
-    def receive_whole(self, message: bytes) -> None:
+    def receive_complete_request(self, message: bytes) -> None:
         """Run a unary call whose message arrived in one frame, uncompressed."""
         self.awaits_message = False
         self.peer_done = True
@@ -518,125 +539,129 @@ class Call(Stream):
             return
         conn = self._server
         self.awaits_message = False
-        inbox = self._inbox
-        if inbox is None:
-            inbox = self._inbox = Inbox(conn.limits.max_receive_message, self._head.gzip)
-        inbox.feed(data)
+        decoder = self._decoder
+        if decoder is None:
+            decoder = self._decoder = GrpcMessageDecoder(
+                conn.limits.max_receive_message, self._headers.gzip
+            )
+        decoder.feed(data)
         conn.recv_backlog += len(data)
         # The window is renewed when bytes arrive, not when they are delivered, because a message
         # may be larger than the window, and could otherwise never be completed. So at most one
         # incomplete message waits in the inbox, unless the call is paused.
-        self.credit_unless_paused(len(data))
-        self.deliver()
-        if conn.recv_backlog > conn.limits.max_receive_backlog and self._inbox is not None:
-            self.abandon(Code.RESOURCE_EXHAUSTED, "grpc: too many request bytes are waiting")
+        self.replenish_window_unless_paused(len(data))
+        self.deliver_messages()
+        if conn.recv_backlog > conn.limits.max_receive_backlog and self._decoder is not None:
+            self.reject_request(Code.RESOURCE_EXHAUSTED, "grpc: too many request bytes are waiting")
 
-    def abandon(self, code: int, message: str) -> None:
+    def reject_request(self, code: int, message: str) -> None:
         """End a call whose request cannot be accepted. The client receives the status, and the
         handler of a streaming method is notified. A unary handler has not been called yet."""
         self.fail(code, message)
         if self.method.streaming:
-            self._cancelled()
+            self._notify_canceled()
 
-    def deliver(self) -> None:
+    def deliver_messages(self) -> None:
         """Deliver the complete messages, unless the handler has paused the call. Messages that do
         not fit into this turn of the event loop are delivered later."""
-        inbox = self._inbox
+        decoder = self._decoder
         try:
-            while inbox is not None and not self._paused:
-                if not self._is_admitted(inbox):
-                    self._server.postpone()
+            while decoder is not None and not self._paused:
+                if not self._can_run_next_message(decoder):
+                    self._server.postpone_large_message()
                     self._server.deliver_later(self)
                     break
-                before = inbox.held
-                message = inbox.next()
-                self._server.recv_backlog -= before - inbox.held
+                before = decoder.buffered_bytes
+                message = decoder.next_message()
+                self._server.recv_backlog -= before - decoder.buffered_bytes
                 if message is None:
                     if self.peer_done:
-                        self._ended(inbox)
+                        self._handle_request_end(decoder)
                     break
                 self.method.received += 1
-                self._message(message)
-                inbox = self._inbox  # None if the handler has ended the call with ``_end``
-                if inbox is not None and inbox.held and self._server.must_stop():
+                self._handle_message(message)
+                decoder = self._decoder  # None if the handler has ended the call with ``_end``
+                if decoder is not None and decoder.buffered_bytes and self._server.should_yield():
                     self._server.deliver_later(self)
                     break
         except RpcError as error:
-            self.abandon(error.code, error.message)
+            self.reject_request(error.code, error.message)
 
-    def _is_admitted(self, inbox: Inbox) -> bool:
+    def _can_run_next_message(self, decoder: GrpcMessageDecoder) -> bool:
         """Whether the next message is small enough to run now."""
-        max_bytes = self._server.admitted_bytes
+        max_bytes = self._server.message_size_limit
         # A client can send the end of a stream long after its message.
         if self._request is not None and len(self._request) > max_bytes:
             return False
-        return not inbox.next_exceeds(max_bytes)
+        return not decoder.is_next_larger_than(max_bytes)
 
-    def _message(self, message: bytes) -> None:
+    def _handle_message(self, message: bytes) -> None:
         if self.method.streaming:
             if self.on_message is not None:
-                self._tell(self.on_message, message)
+                self._run_callback(self.on_message, message)
         elif self._request is not None:
-            raise RpcError(Code.INTERNAL, _CARDINALITY + "received multiple request messages")
+            raise RpcError(Code.INTERNAL, _CARDINALITY_ERROR + "received multiple request messages")
         else:
             # It waits for the end of the stream, and may be far larger than its compressed form.
             self._request = message
             self._server.recv_backlog += len(message)
 
-    def _ended(self, inbox: Inbox) -> None:
+    def _handle_request_end(self, decoder: GrpcMessageDecoder) -> None:
         """Run the unary handler, or notify the streaming one, because the request is complete."""
-        if inbox.held:
+        if decoder.buffered_bytes:
             raise RpcError(Code.INTERNAL, "unexpected EOF")
-        self._inbox = None
+        self._decoder = None
         if self.method.streaming:
             if self.on_end is not None:
-                self._tell(self.on_end)
+                self._run_callback(self.on_end)
             return
         request = self._take_request()
         if request is None:
-            raise RpcError(Code.INTERNAL, _CARDINALITY + "received no request message")
+            raise RpcError(Code.INTERNAL, _CARDINALITY_ERROR + "received no request message")
         self._server.run_unary(self, request)
 
 
-class ObservedCall(Call):
+class ObservedCall(ServerCall):
     """A call that is reported to its method's ``watch`` function, to its ``sample`` function, or to
     both. It takes the same path as any other call, so that it is representative.
 
-    ``messages`` were received, with a total of ``received`` bytes. ``asked`` is the start of the
-    first message. ``sent`` is the size of the responses in bytes, and ``answer`` is the response
+    ``messages`` were received, with a total of ``received`` bytes. ``request_prefix`` is the start of the
+    first message. ``sent`` is the size of the responses in bytes, and ``response`` is the response
     message of a unary call, unless it was sent in parts.
     """
 
-    def __init__(self, conn: ServerConnection, sid: int, head: RequestHead, method: Method) -> None:
-        super().__init__(conn, sid, head, method)
-        self.asked = self.answer = b""
+    def __init__(
+        self, conn: ServerConnection, sid: int, request_headers: RequestHeaders, method: GrpcMethod
+    ) -> None:
+        super().__init__(conn, sid, request_headers, method)
+        self.request_prefix = self.response = b""
         self.messages = self.received = self.sent = 0
-        watch, sample, tally = method.watch, method.sample, head.tally
-        self._tell_end = None if watch is None else watch(self)
-        is_due = tally.started == tally.due
-        self._tell_sample = sample(self, tally) if sample is not None and is_due else None
+        observer, sampler, counter = method.observer, method.sampler, request_headers.counter
+        self._end_callback = None if observer is None else observer(self)
+        is_due = counter.started == counter.next_sample
+        self._sample_callback = sampler(self, counter) if sampler is not None and is_due else None
 
-    def receive_whole(self, message: bytes) -> None:
-        self._count(message)
-        super().receive_whole(message)
+    def receive_complete_request(self, message: bytes) -> None:
+        self._count_received(message)
+        super().receive_complete_request(message)
 
-    def _message(self, message: bytes) -> None:
-        self._count(message)
-        super()._message(message)
+    def _handle_message(self, message: bytes) -> None:
+        self._count_received(message)
+        super()._handle_message(message)
 
-    def _count(self, message: bytes) -> None:
+    def _count_received(self, message: bytes) -> None:
         if not self.messages:
-            self.asked = message[:MAX_ASKED]
+            self.request_prefix = message[:MAX_REQUEST_PREFIX_BYTES]
         self.messages += 1
         self.received += len(message)
 
-    def _reply_at_once(self, message: bytes) -> bool:
-        self.answer = message
-        if not super()._reply_at_once(message):
+    def _try_fast_reply(self, message: bytes) -> bool:
+        self.response = message
+        if not super()._try_fast_reply(message):
             return False
         self.sent += len(message)
         self.code = 0
-        self._tell_observers()
+        self._notify_observers()
         return True
 
     def begin_message(self, size: int) -> None:
@@ -651,14 +676,14 @@ class ObservedCall(Call):
 
     def _record_end(self, code: int) -> None:
         super()._record_end(code)
-        self._tell_observers()
+        self._notify_observers()
 
-    def _tell_observers(self) -> None:
+    def _notify_observers(self) -> None:
         # The functions refer to this call, and a cycle would keep it in memory.
-        tell_end, self._tell_end = self._tell_end, None
-        tell_sample, self._tell_sample = self._tell_sample, None
-        if tell_end is not None:
-            self._tell(tell_end)
-        if tell_sample is not None:
-            self._tell(tell_sample, self)
-        self.answer = b""
+        end_callback, self._end_callback = self._end_callback, None
+        sample_callback, self._sample_callback = self._sample_callback, None
+        if end_callback is not None:
+            self._run_callback(end_callback)
+        if sample_callback is not None:
+            self._run_callback(sample_callback, self)
+        self.response = b""

@@ -11,38 +11,42 @@ from collections import OrderedDict, deque
 from typing import Final
 from weakref import ReferenceType, ref
 
-MAX_SECONDS: Final = 30.0
+MAX_TRACKING_SECONDS: Final = 30.0
 """No queue keeps a request for this long. After that, it can only be in a reference cycle."""
 
 
-class _Token:
+class _LifetimeToken:
     pass
 
 
-class CanceledRequests:
-    """The sizes of canceled requests, in bytes. ``freed`` is not empty if `collect` has work."""
+class CanceledRequestTracker:
+    """The sizes of canceled requests, in bytes. ``freed`` is not empty if `pop_freed_bytes` has work."""
 
     def __init__(self) -> None:
         # The garbage collector may append to this in any thread.
-        self.freed: deque[ReferenceType[_Token]] = deque()
-        self._requests: OrderedDict[ReferenceType[_Token], tuple[int, float]] = OrderedDict()
+        self.freed: deque[ReferenceType[_LifetimeToken]] = deque()
+        self._requests: OrderedDict[ReferenceType[_LifetimeToken], tuple[int, float]] = (
+            OrderedDict()
+        )
 
     def add(self, size: int, now: float) -> object:
         """Return an object that must live exactly as long as the request."""
-        token = _Token()
+        token = _LifetimeToken()
         self._requests[ref(token, self.freed.append)] = size, now
         return token
 
-    def collect(self) -> int:
+    def pop_freed_bytes(self) -> int:
         """Forget the requests that were freed, and return their total size."""
         total = 0
         while self.freed:
             total += self._requests.pop(self.freed.popleft(), (0, 0.0))[0]
         return total
 
-    def expire(self, now: float) -> int:
-        """Forget the requests that are older than `MAX_SECONDS`, and return their total size."""
+    def pop_expired_bytes(self, now: float) -> int:
+        """Forget the requests that are older than `MAX_TRACKING_SECONDS`, and return their total size."""
         total = 0
-        while self._requests and next(iter(self._requests.values()))[1] <= now - MAX_SECONDS:
+        while (
+            self._requests and next(iter(self._requests.values()))[1] <= now - MAX_TRACKING_SECONDS
+        ):
             total += self._requests.popitem(last=False)[1][0]
         return total

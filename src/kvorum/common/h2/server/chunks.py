@@ -6,10 +6,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 
-from kvorum.common.h2.server.http import BodySource
+from kvorum.common.h2.server.http import RequestBodyStream
 
 
-async def chunks(source: BodySource) -> AsyncIterator[bytes]:
+async def iter_body_chunks(source: RequestBodyStream) -> AsyncIterator[bytes]:
     """Yield the pieces of a request's body. Raises ConnectionResetError if the client disconnects
     before the end of the body."""
     ready = asyncio.Event()
@@ -21,7 +21,7 @@ async def chunks(source: BodySource) -> AsyncIterator[bytes]:
         data = source.read()
         if data:
             yield data
-        elif source.lost:
+        elif source.aborted:
             raise ConnectionResetError("the client disconnected before the end of its request")
         elif source.ended:
             return

@@ -6,32 +6,44 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from kvorum.common.h2.core.fields import CONNECTION_FIELDS
-from kvorum.common.h2.core.frames import DATA, END_STREAM, ErrorCode, frame, headers, rst_stream
-from kvorum.common.h2.core.hpack import encode
+from kvorum.common.h2.core.frames import (
+    DATA,
+    END_STREAM,
+    ErrorCode,
+    encode_frame,
+    encode_headers_frames,
+    encode_rst_stream,
+)
+from kvorum.common.h2.core.hpack import encode_header_block
 from kvorum.common.h2.core.stream import Stream
-from kvorum.common.h2.server.heads import RequestHead
-from kvorum.common.h2.server.http import Body, Headers, HttpRequest, split_target
+from kvorum.common.h2.server.heads import RequestHeaders
+from kvorum.common.h2.server.http import (
+    Headers,
+    HttpRequest,
+    RequestBodyBuffer,
+    split_request_target,
+)
 
 if TYPE_CHECKING:
     from kvorum.common.h2.server.connection import ServerConnection
 
 
-class Exchange(Stream):
+class HttpRequestStream(Stream):
     """Collects the body of a request, and passes the request to its handler. Afterwards, it is the
     ``ResponseWriter`` that the handler uses."""
 
-    def __init__(self, conn: ServerConnection, sid: int, head: RequestHead) -> None:
+    def __init__(self, conn: ServerConnection, sid: int, request_headers: RequestHeaders) -> None:
         super().__init__(conn, sid)
         self._server = conn
-        self.expected = head.content_length
-        self._head = head
-        self._body = Body()
+        self.remaining_length = request_headers.content_length
+        self._headers = request_headers
+        self._body = RequestBodyBuffer()
         self._size = 0
         self._done = False
-        self._running: HttpRequest | None = None
-        self._bodiless = head.get(b":method") == b"HEAD"
+        self._running_request: HttpRequest | None = None
+        self._omit_body = request_headers.get(b":method") == b"HEAD"
         # Set if the body was too large. The rest of it is ignored.
-        self._is_refused = False
+        self._is_too_large = False
         self.on_writable: Callable[[], None] | None = None
         self.on_cancel: Callable[[], None] | None = None
 
@@ -39,86 +51,90 @@ class Exchange(Stream):
         self._server.http_received += len(data)
         if self._done:
             return
-        if self._is_refused:
-            self.credit(len(data))
+        if self._is_too_large:
+            self.replenish_window(len(data))
             return
         self._body.add(data)
         self._size += len(data)
         self._server.recv_backlog += len(data)
-        self.credit(len(data))
+        self.replenish_window(len(data))
         limits = self._server.limits
         if self._size > limits.max_http_body:
-            request = self._request(b"")
-            request.too_large = max(self.expected or 0, self._size)
-            self._is_refused = True
+            request = self._build_request(b"")
+            request.oversized_body_bytes = max(self.remaining_length or 0, self._size)
+            self._is_too_large = True
             self._drop_body()
             self._server.run_http(self, request)
         elif self._server.recv_backlog > limits.max_receive_backlog:
-            self.begin(413, [], 0)
+            self.write_headers(413, [], 0)
         elif end:
             # The body stays counted until the response starts, because many complete requests may
             # wait with their bodies.
-            self._server.run_http(self, self._request(self._body.take()))
+            self._server.run_http(self, self._build_request(self._body.take()))
 
     def _drop_body(self) -> None:
         self._server.recv_backlog -= self._size
         self._body.clear()
         self._size = 0
 
-    def _request(self, body: bytes) -> HttpRequest:
-        head = self._head
-        path, query = split_target(head.get(b":path").decode("latin-1"))
-        named = [
+    def _build_request(self, body: bytes) -> HttpRequest:
+        request_headers = self._headers
+        path, query = split_request_target(request_headers.get(b":path").decode("latin-1"))
+        fields = [
             (name.decode("ascii"), value.decode("latin-1"))
-            for name, value in head.fields
+            for name, value in request_headers.fields
             if name[:1] != b":"
         ]
         # Handlers expect ``host``, which HTTP/2 sends as a pseudo-header field (section 8.3.1).
-        authority = head.get(b":authority")
-        if authority and not head.get(b"host"):
-            named.insert(0, ("host", authority.decode("latin-1")))
-        method = head.get(b":method").decode("latin-1")
+        authority = request_headers.get(b":authority")
+        if authority and not request_headers.get(b"host"):
+            fields.insert(0, ("host", authority.decode("latin-1")))
+        method = request_headers.get(b":method").decode("latin-1")
         conn = self._server
-        request = self._running = HttpRequest(
-            method, path, query, named, body, "2", conn.peer, conn.secure, conn.certificate
+        request = self._running_request = HttpRequest(
+            method, path, query, fields, body, "2", conn.peer, conn.secure, conn.certificate
         )
         request.account = conn.account
-        request.buffer(len(body))  # a stream's handler keeps it after the response has started
+        request.add_buffered_bytes(
+            len(body)
+        )  # a stream's handler keeps it after the response has started
         return request
 
     def _set_done(self) -> None:
         self._done = True
-        request, self._running = self._running, None
+        request, self._running_request = self._running_request, None
         if request is not None:
-            request.release()
+            request.release_memory()
         # These refer to this object, and a cycle would keep the response in memory.
         self.on_writable = self.on_cancel = None
 
     # --- the answer -----------------------------------------------------------------------------
 
     @property
-    def stuck(self) -> bool:
+    def is_retransmitting(self) -> bool:
         return False
 
-    def begin(self, status: int, fields: Headers, length: int | None) -> None:
+    def write_headers(self, status: int, fields: Headers, length: int | None) -> None:
         if self._done:
             return
         self._drop_body()
         block = [(b":status", b"%d" % status)]
         for name, value in fields:
-            lower = name.lower().encode("ascii")
+            lower_name = name.lower().encode("ascii")
             # RFC 9113 section 8.2.2: connection-specific fields of HTTP/1.1 are not allowed here.
-            if lower not in CONNECTION_FIELDS:
-                block.append((lower, value.encode("latin-1")))
+            if lower_name not in CONNECTION_FIELDS:
+                block.append((lower_name, value.encode("latin-1")))
         if length is not None:
             block.append((b"content-length", b"%d" % length))
-        end = self._bodiless or length == 0
-        max_frame = self._server.peer_frame
-        head = headers(self.sid, encode(block), end_stream=end, max_frame=max_frame)
+        end = self._omit_body or length == 0
+        max_frame = self._server.peer_max_frame
+        header_frames = encode_headers_frames(
+            self.sid, encode_header_block(block), end_stream=end, max_frame=max_frame
+        )
         if end:
-            self._finish(head)
+            self._finish(header_frames)
         else:
-            self._server.send(head)
+            self._server.queue_frames(header_frames)
 
     def write(self, data: bytes) -> None:
         if not self._done:
@@ -131,22 +147,22 @@ class Exchange(Stream):
 
     def end(self) -> None:
         if not self._done:
-            self._finish(frame(DATA, END_STREAM, self.sid, b""))
+            self._finish(encode_frame(DATA, END_STREAM, self.sid, b""))
 
     def abort(self) -> None:
         if not self._done:
             self._set_done()
             self._server.reset_stream(self.sid, ErrorCode.INTERNAL_ERROR)
 
-    def _finish(self, tail: bytes) -> None:
-        """End the stream with ``tail``. If the client is still sending its request, ask it to
+    def _finish(self, final_frames: bytes) -> None:
+        """End the stream with ``final_frames``. If the client is still sending its request, ask it to
         stop."""
         self._set_done()
         if not self.peer_done:
-            tail += rst_stream(self.sid, ErrorCode.NO_ERROR)
-        self.finish_with(tail)
+            final_frames += encode_rst_stream(self.sid, ErrorCode.NO_ERROR)
+        self.finish_with_frames(final_frames)
 
-    def reset(self, code: int) -> None:
+    def on_reset(self, code: int) -> None:
         self._drop_body()
         if not self._done:
             on_cancel = self.on_cancel
@@ -154,6 +170,6 @@ class Exchange(Stream):
             if on_cancel is not None:
                 on_cancel()
 
-    def drained(self) -> None:
+    def on_drained(self) -> None:
         if self.on_writable is not None and not self._done:
             self.on_writable()

@@ -11,28 +11,28 @@ from __future__ import annotations
 import re
 from typing import Final
 
-LONGEST: Final = 4096
+MAX_REQUEST_BYTES: Final = 4096
 """Maximum size of such a request in bytes."""
 
-_CHECK: Final = re.compile(
+_HEALTH_REQUEST_LINE: Final = re.compile(
     rb"GET /(?:health|livez|readyz|metrics)(?:[/?][!-~]*)? HTTP/1\.[01]\r?\n"
 )
-_END: Final = re.compile(rb"\n\r?\n")
-_NOT_PLAIN: Final = re.compile(
+_END_OF_HEADERS: Final = re.compile(rb"\n\r?\n")
+_FORBIDDEN_FIELDS: Final = re.compile(
     rb"\n(?:content-length|transfer-encoding|upgrade|expect)[ \t]*:", re.IGNORECASE
 )
 
 
-def corrected(opening: bytes) -> bytes | None:
+def normalize_bare_lf_request(data: bytes) -> bytes | None:
     """Return the headers of a handwritten request, with its line endings converted to CRLF. The
     result is empty if the request is still incomplete, and None if the connection does not start
     with such a request."""
-    if len(opening) > LONGEST or not _CHECK.match(opening):
+    if len(data) > MAX_REQUEST_BYTES or not _HEALTH_REQUEST_LINE.match(data):
         return None
-    end = _END.search(opening)
+    end = _END_OF_HEADERS.search(data)
     if end is None:
         return b""
-    head = opening[: end.end()]
-    if _NOT_PLAIN.search(head):
+    headers = data[: end.end()]
+    if _FORBIDDEN_FIELDS.search(headers):
         return None
-    return head.replace(b"\r\n", b"\n").replace(b"\n", b"\r\n")
+    return headers.replace(b"\r\n", b"\n").replace(b"\n", b"\r\n")

@@ -7,16 +7,16 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final, NamedTuple, Protocol
 
-from kvorum.common.h2.server.budget import Account
+from kvorum.common.h2.server.budget import MemoryAccount
 from kvorum.common.types import Certificate
 
 Headers = list[tuple[str, str]]
 
-BODILESS: Final = frozenset((204, 304))
-SWITCHING: Final = 101
+NO_BODY_STATUSES: Final = frozenset((204, 304))
+SWITCHING_PROTOCOLS: Final = 101
 
 
-class OtherEnd(NamedTuple):
+class RemotePeerInfo(NamedTuple):
     """The other side of a connection: its address as text, whether the connection uses TLS, and the
     client's verified certificate, in the form of ``SSLSocket.getpeercert``."""
 
@@ -25,56 +25,56 @@ class OtherEnd(NamedTuple):
     certificate: Certificate | None = None
 
 
-UNKNOWN_END: Final = OtherEnd()
+UNKNOWN_REMOTE: Final = RemotePeerInfo()
 
 
-_BODY_PIECE: Final = 64 << 10
+_BODY_CHUNK_BYTES: Final = 64 << 10
 
 
-class Body:
+class RequestBodyBuffer:
     """A request body that is arriving. It is kept in pieces of a medium size: many small ones would
     use a multiple of their size, and a single growing one would fragment the heap."""
 
     def __init__(self) -> None:
         self.size = 0
-        self._pieces: list[bytes] = []
+        self._chunks: list[bytes] = []
         self._last = bytearray()
 
     def add(self, data: bytes) -> None:
         self.size += len(data)
         self._last += data
-        if len(self._last) >= _BODY_PIECE:
-            self._pieces.append(bytes(self._last))
+        if len(self._last) >= _BODY_CHUNK_BYTES:
+            self._chunks.append(bytes(self._last))
             self._last.clear()
 
     def take(self) -> bytes:
         """Return all of it, and become empty."""
-        self._pieces.append(bytes(self._last))
-        whole = b"".join(self._pieces)
+        self._chunks.append(bytes(self._last))
+        body = b"".join(self._chunks)
         self.clear()
-        return whole
+        return body
 
     def clear(self) -> None:
         self.size = 0
-        self._pieces.clear()
+        self._chunks.clear()
         self._last.clear()
 
 
-class BodySource:
+class RequestBodyStream:
     """A request body that is read as it arrives, for requests that are too large for memory.
 
     ``read`` returns the bytes that have arrived since the last call, which may be none. ``ended``
-    is set when the whole body has arrived, and ``lost`` if the rest will never arrive. ``on_ready``
-    is called when any of these changes. ``held`` is the number of bytes that wait for ``read``. If
-    it is too high, the connection stops reading from its socket. The handler sets ``kept`` to the
+    is set when the whole body has arrived, and ``aborted`` if the rest will never arrive. ``on_ready``
+    is called when any of these changes. ``unread_bytes`` is the number of bytes that wait for ``read``. If
+    it is too high, the connection stops reading from its socket. The handler sets ``unprocessed_bytes`` to the
     number of bytes that it has read but not processed yet.
     """
 
     def __init__(self, on_read: Callable[[], None]) -> None:
-        self.held = 0
-        self.kept = 0
+        self.unread_bytes = 0
+        self.unprocessed_bytes = 0
         self.ended = False
-        self.lost = False
+        self.aborted = False
         self.on_ready: Callable[[], None] | None = None
         self._on_read = on_read
         # A single buffer, because many small pieces would use a multiple of their size.
@@ -83,7 +83,7 @@ class BodySource:
     def read(self) -> bytes:
         data = bytes(self._data)
         self._data.clear()
-        self.held = 0
+        self.unread_bytes = 0
         if data:
             # The connection may have stopped reading because of these bytes.
             self._on_read()
@@ -91,18 +91,18 @@ class BodySource:
 
     def feed(self, data: bytes) -> None:
         self._data += data
-        self.held = len(self._data)
-        self._ready()
+        self.unread_bytes = len(self._data)
+        self._notify_ready()
 
     def end(self) -> None:
         self.ended = True
-        self._ready()
+        self._notify_ready()
 
-    def lose(self) -> None:
-        self.lost = not self.ended
-        self._ready()
+    def abort(self) -> None:
+        self.aborted = not self.ended
+        self._notify_ready()
 
-    def _ready(self) -> None:
+    def _notify_ready(self) -> None:
         if self.on_ready is not None:
             self.on_ready()
 
@@ -113,7 +113,7 @@ NO_SNIFF: Final = ("X-Content-Type-Options", "nosniff")
 
 @dataclass(slots=True, eq=False, repr=False)
 class HttpRequest:
-    """A request whose body has arrived, or arrives as ``source``. ``path`` is in its original,
+    """A request whose body has arrived, or arrives as ``body_stream``. ``path`` is in its original,
     percent-encoded form, without the query. Header names are in lower case. ``peer`` is the
     client's address as text."""
 
@@ -127,38 +127,38 @@ class HttpRequest:
     secure: bool = False
     certificate: Certificate | None = None
     """The client's verified TLS certificate, in the form of ``SSLSocket.getpeercert``."""
-    source: BodySource | None = None
-    """The body, for handlers that read it as it arrives (``WantsSource``). In this case, ``body``
+    body_stream: RequestBodyStream | None = None
+    """The body, for handlers that read it as it arrives (``RequestPredicate``). In this case, ``body``
     is empty."""
-    left: bool = False
+    half_closed: bool = False
     """Whether the client of an HTTP/1.1 connection has closed its sending side. It may be waiting
     for the response, or have disconnected, which looks the same until something is written. Like
     etcd, handlers that would wait for a long time should give up."""
-    on_left: Callable[[], None] | None = None
-    """Called when ``left`` becomes true."""
-    too_large: int = 0
+    on_half_close: Callable[[], None] | None = None
+    """Called when ``half_closed`` becomes true."""
+    oversized_body_bytes: int = 0
     """The size of a body that exceeds ``Limits.max_http_body``, as far as it is known. ``body`` is
     then empty. 0 for all other requests."""
-    account: Account | None = None
+    account: MemoryAccount | None = None
     """The memory of the request's connection. It is set until the response has ended."""
     buffered: int = 0
 
-    def buffer(self, size: int) -> None:
+    def add_buffered_bytes(self, size: int) -> None:
         """Count ``size`` bytes that the handler keeps until its response has ended."""
         if self.account is not None:
             self.buffered += size
-            self.account.buffer(size)
+            self.account.add_buffered(size)
 
-    def release(self) -> None:
+    def release_memory(self) -> None:
         """Called by the connection when the response has ended."""
         if self.buffered:
-            self.buffer(-self.buffered)
-        self.account = self.on_left = None
+            self.add_buffered_bytes(-self.buffered)
+        self.account = self.on_half_close = None
 
-    def leave(self) -> None:
-        self.left = True
-        if self.on_left is not None:
-            self.on_left()
+    def mark_half_closed(self) -> None:
+        self.half_closed = True
+        if self.on_half_close is not None:
+            self.on_half_close()
 
     def header(self, name: str, default: str = "") -> str:
         """Return the first value of a header. ``name`` must be in lower case."""
@@ -180,60 +180,60 @@ class HttpResponse:
     headers: Headers = field(default_factory=list)
 
 
-def refuse_size(request: HttpRequest) -> HttpResponse:
+def too_large_response(request: HttpRequest) -> HttpResponse:
     """Return the response to a request whose body is too large."""
     return text_response(413, "Request Entity Too Large")
 
 
-class LaterResponse:
+class DeferredHttpResponse:
     """A response that is completed after the handler has returned. Unlike an awaitable, it does not
     need a task.
 
-    Call ``settle`` once when the result is available. The response itself is built later, by
-    ``_respond``, because the caller may be busy with other work, such as responding to other
+    Call ``mark_ready`` once when the result is available. The response itself is built later, by
+    ``_create_response``, because the caller may be busy with other work, such as responding to other
     clients. ``cancel`` is called if the client has disconnected.
     """
 
     def __init__(self) -> None:
-        self.settled = False
-        self.on_settled: Callable[[], None] | None = None
-        self.on_broken_off: Callable[[], None] | None = None
+        self.is_ready = False
+        self.on_ready: Callable[[], None] | None = None
+        self.on_abort: Callable[[], None] | None = None
         self._headers: Headers = []
 
     def add_headers(self, headers: Headers) -> None:
         """Add headers to the response's own."""
         self._headers = headers
 
-    def settle(self) -> None:
-        self.settled = True
+    def mark_ready(self) -> None:
+        self.is_ready = True
         # It refers to this object, and a cycle would keep the request and response in memory.
-        on_settled, self.on_settled = self.on_settled, None
-        if on_settled is not None:
-            on_settled()
+        on_ready, self.on_ready = self.on_ready, None
+        if on_ready is not None:
+            on_ready()
 
-    def break_off(self) -> None:
-        """Notify the server that there will be no response, because ``settle`` has failed."""
-        if self.on_broken_off is not None:
-            self.on_broken_off()
+    def abort(self) -> None:
+        """Notify the server that there will be no response, because ``mark_ready`` has failed."""
+        if self.on_abort is not None:
+            self.on_abort()
 
-    def make(self) -> HttpResponse:
+    def build(self) -> HttpResponse:
         """Build the response, for the server to send."""
-        response = self._respond()
+        response = self._create_response()
         response.headers = [*response.headers, *self._headers]
         return response
 
-    def _respond(self) -> HttpResponse:
+    def _create_response(self) -> HttpResponse:
         raise NotImplementedError
 
     def cancel(self) -> None:
         """Called when nothing waits for the response any more."""
 
 
-HttpResult = HttpResponse | LaterResponse | Awaitable[HttpResponse]
+HttpResult = HttpResponse | DeferredHttpResponse | Awaitable[HttpResponse]
 HttpHandler = Callable[[HttpRequest], HttpResult]
-WantsSource = Callable[[HttpRequest], bool]
+RequestPredicate = Callable[[HttpRequest], bool]
 """Called when the headers of a request have arrived. Decides whether its handler receives the body
-as a ``BodySource``."""
+as a ``RequestBodyStream``."""
 
 
 class ResponseWriter(Protocol):
@@ -246,11 +246,11 @@ class ResponseWriter(Protocol):
     on_cancel: Callable[[], None] | None
 
     @property
-    def stuck(self) -> bool:
+    def is_retransmitting(self) -> bool:
         """Whether TCP waits for an acknowledgment before it retransmits data. New data has to wait,
         too, even if the network works again. Always False on systems that do not report this."""
 
-    def begin(self, status: int, headers: Headers, length: int | None) -> None:
+    def write_headers(self, status: int, headers: Headers, length: int | None) -> None:
         """Send the headers. ``length`` is the body's size in bytes, or None if it is not known
         yet."""
 
@@ -267,7 +267,7 @@ class ResponseWriter(Protocol):
         """End the response in a way that shows the client that its body is incomplete."""
 
 
-def reason(status: int) -> str:
+def reason_phrase(status: int) -> str:
     """Return the reason phrase of a status, or "Status" for an unknown one."""
     from http import HTTPStatus
 
@@ -277,10 +277,12 @@ def reason(status: int) -> str:
         return "Status"
 
 
-def encode_head(status: int, headers: Headers, length: int | None, connection: str) -> bytes:
+def encode_response_headers(
+    status: int, headers: Headers, length: int | None, connection: str
+) -> bytes:
     """Return the headers of an HTTP/1.1 response. Without a ``length``, its body is chunked."""
-    start = _start_of_head(status, tuple(headers))
-    if status in BODILESS or status == SWITCHING:
+    start = _encode_status_and_headers(status, tuple(headers))
+    if status in NO_BODY_STATUSES or status == SWITCHING_PROTOCOLS:
         size = b""
     elif length is None:
         size = b"transfer-encoding: chunked\r\n"
@@ -291,15 +293,15 @@ def encode_head(status: int, headers: Headers, length: int | None, connection: s
 
 
 @lru_cache(maxsize=256)
-def _start_of_head(status: int, headers: tuple[tuple[str, str], ...]) -> bytes:
+def _encode_status_and_headers(status: int, headers: tuple[tuple[str, str], ...]) -> bytes:
     """Return the first lines of the response headers. They are cached, because most responses
     within a second have the same lines, including the date."""
-    lines = [f"HTTP/1.1 {status} {reason(status)}"]
+    lines = [f"HTTP/1.1 {status} {reason_phrase(status)}"]
     lines += [f"{name}: {value}" for name, value in headers]
     return ("\r\n".join(lines) + "\r\n").encode("latin-1")
 
 
-def split_target(target: str) -> tuple[str, str]:
+def split_request_target(target: str) -> tuple[str, str]:
     """Return the path and query of a request target. If it is in absolute form
     (``http://host/path``, RFC 9112 section 3.2.2), the scheme and authority are removed."""
     if not target.startswith(("/", "*")):
@@ -319,21 +321,21 @@ def text_response(status: int, text: str) -> HttpResponse:
     return HttpResponse(status, text.encode() + b"\n", headers)
 
 
-def not_found() -> HttpResponse:
+def not_found_response() -> HttpResponse:
     """Return the response for an unknown path, in Go's words."""
     return text_response(404, "404 page not found")
 
 
-def method_not_allowed(allowed: str) -> HttpResponse:
+def method_not_allowed_response(allowed: str) -> HttpResponse:
     """Return the response to a request whose HTTP method is not ``allowed`` for its path."""
     response = text_response(405, "Method Not Allowed")
     response.headers.append(("Allow", allowed))
     return response
 
 
-def accepts_gzip(accepted: str) -> bool:
+def accepts_gzip(accept_encoding: str) -> bool:
     """Whether an Accept-Encoding header allows gzip: it must list gzip, and not with ``q=0``."""
-    for part in accepted.split(","):
+    for part in accept_encoding.split(","):
         coding, _, parameters = part.strip().partition(";")
         if coding.strip().lower() == "gzip":
             weight = parameters.strip().lower().removeprefix("q=")

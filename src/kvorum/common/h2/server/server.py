@@ -12,47 +12,51 @@ from functools import partial
 from time import perf_counter
 from typing import Final, cast
 
-from kvorum.common.errors import MemoryBudgetExhausted, Report
-from kvorum.common.failures import log_failure
-from kvorum.common.h2.core.deadlines import TimedDeadlines
-from kvorum.common.h2.core.frames import PREFACE, ErrorCode, goaway, ping
+from kvorum.common.errors import ErrorReporter, MemoryBudgetExhausted
+from kvorum.common.failures import log_request_error
+from kvorum.common.h2.core.deadlines import DeadlineTimer
+from kvorum.common.h2.core.frames import PREFACE, ErrorCode, encode_goaway, encode_ping
 from kvorum.common.h2.core.limits import Limits
-from kvorum.common.h2.server.budget import Account, MemoryBudget
+from kvorum.common.h2.server.budget import MemoryAccount, MemoryBudget
 from kvorum.common.h2.server.connection import ServerConnection
 from kvorum.common.h2.server.http import (
     HttpHandler,
     HttpRequest,
     HttpResponse,
-    OtherEnd,
-    WantsSource,
-    refuse_size,
+    RemotePeerInfo,
+    RequestPredicate,
+    too_large_response,
 )
 from kvorum.common.h2.server.http1 import Http1Connection
-from kvorum.common.h2.server.method import Method
-from kvorum.common.h2.server.responder import Responder
-from kvorum.common.h2.server.scheduler import ANY_MESSAGE_BYTES, SMALL_MESSAGE_BYTES, Scheduler
-from kvorum.common.h2.server.service import Service
-from kvorum.common.h2.server.trimmer import Trimmer
+from kvorum.common.h2.server.method import GrpcMethod
+from kvorum.common.h2.server.responder import HttpDispatcher
+from kvorum.common.h2.server.scheduler import (
+    SMALL_MESSAGE_BYTES,
+    UNLIMITED_MESSAGE_BYTES,
+    InputScheduler,
+)
+from kvorum.common.h2.server.service import SharedServerContext
+from kvorum.common.h2.server.trimmer import MemoryTrimmer
 from kvorum.common.log import get_logger
-from kvorum.common.net.accepting import BACKLOG, Accept, has_spare_files
-from kvorum.common.net.leaving import has_left
+from kvorum.common.net.accepting import LISTEN_BACKLOG, ProtocolFactoryWrapper, has_enough_free_fds
+from kvorum.common.net.leaving import has_disconnected
 
-_SWEEP: Final = 1.0  # seconds between checks of all connections' timeouts
-_SHARES: Final = 3
-"""Time per turn for each of the `Scheduler`'s queues, as a multiple of ``Limits.turn_seconds``.
+_SWEEP_INTERVAL_SECONDS: Final = 1.0  # seconds between checks of all connections' timeouts
+_SLICES_PER_QUEUE: Final = 3
+"""Time per turn for each of the `InputScheduler`'s queues, as a multiple of ``Limits.time_slice_seconds``.
 However many connections wait there, new input is handled soon."""
-_NEW_SHARES: Final = 15
-"""Time per turn for connections with new input, as a multiple of ``Limits.turn_seconds``. For the
+_NEW_INPUT_SLICES: Final = 15
+"""Time per turn for connections with new input, as a multiple of ``Limits.time_slice_seconds``. For the
 same time again, each further connection runs its first request if that is small. All other input
 waits. Otherwise, hundreds of connections could make a turn last for seconds."""
-_ACCEPTS: Final = 8
+_ACCEPTS_PER_ITERATION: Final = 8
 """Number of connections to accept per turn and address. uvloop accepts one for each listening
 socket, so there are several copies of each socket. Otherwise, new connections could wait for
 seconds while many clients keep the event loop busy."""
 # Seconds that a peer has to read the last bytes before its connection is closed, as in grpc-go.
-_LINGER: Final = 1.0
+_LINGER_SECONDS: Final = 1.0
 
-_TLS_WRITE: Final = 64 << 10
+_MAX_TLS_WRITE_BYTES: Final = 64 << 10
 """Maximum bytes per write with TLS. OpenSSL keeps a buffer as large as the largest write for as
 long as the connection lasts."""
 
@@ -62,12 +66,12 @@ _TCP_INFO: Final[int] = getattr(sockets, "TCP_INFO", 0)
 lg = get_logger(__name__)
 
 
-_Core = ServerConnection | Http1Connection
+_SansIoConnection = ServerConnection | Http1Connection
 """The I/O-free protocol of a connection. ``core.endpoint`` describes how the owner of a socket must
 use it."""
 
 
-class Link(asyncio.Protocol):
+class ServerSocketProtocol(asyncio.Protocol):
     """An accepted connection. It passes bytes between a socket and the protocol code."""
 
     def __init__(self, server: GrpcServer) -> None:
@@ -75,9 +79,9 @@ class Link(asyncio.Protocol):
         self._time = server.loop.time
         # The first bytes, while there are too few to distinguish HTTP/2 from HTTP/1.1. Until then,
         # _core is None.
-        self._early = b""
-        self._core: _Core | None = None
-        self._since = server.loop.time()
+        self._initial_data = b""
+        self._core: _SansIoConnection | None = None
+        self._accepted_at = server.loop.time()
         # Set while the socket accepts no data: since when, and how many bytes were unsent at that
         # time.
         self._stalled: tuple[float, int] | None = None
@@ -86,88 +90,90 @@ class Link(asyncio.Protocol):
         # The memory of the output that the socket has not accepted, and the sizes of its writes.
         self._unsent = 0
         self._unsent_writes: deque[int] = deque()
-        # The connection may use the event loop until ``_until``, in the server's turn ``_turn``,
+        # The connection may use the event loop until ``_yield_at``, in the server's turn ``_iteration``,
         # for messages of up to ``_max_bytes``.
-        self._turn = -1
-        self._until = 0.0
-        self._max_bytes = ANY_MESSAGE_BYTES
+        self._iteration = -1
+        self._yield_at = 0.0
+        self._max_bytes = UNLIMITED_MESSAGE_BYTES
         # Whether the last read was short, and its input has not been queued before.
         self._is_sparse = False
         # Whether the socket is being read. Reading stops while too much is unsent, while the client
         # has too many unanswered calls, or while earlier input waits for its turn.
         self._reading = True
         # Whether too many bytes are unsent (``Limits.max_unsent``).
-        self._stopped = False
+        self._send_buffer_full = False
         # When to abort the connection if the peer does not close it. Set after the last output.
-        self._ending: float | None = None
+        self._abort_at: float | None = None
         self.transport: asyncio.Transport
 
     # --- asyncio's calls ------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        self._server.link_made(self)
+        self._server.on_connection_made(self)
 
     def data_received(self, data: bytes) -> None:
         try:
             self._receive(data)
         except Exception as error:
-            self._server.link_failed(self, error)
+            self._server.on_connection_error(self, error)
 
     def _receive(self, data: bytes) -> None:
         server = self._server
         core = self._core
         if core is None:
-            data = self._early = self._early + data
-            core = self._choose()
+            data = self._initial_data = self._initial_data + data
+            core = self._detect_http_version()
             if core is None:
                 return
             # The client may have disconnected while its connection waited to be accepted.
-            if self._has_left():
+            if self._has_disconnected():
                 self.transport.abort()
                 return
-        if self._turn != server.turn:
-            self._turn = server.turn
-            self._until, self._max_bytes = server.share()
+        if self._iteration != server.iteration:
+            self._iteration = server.iteration
+            self._yield_at, self._max_bytes = server.allocate_time_slice()
         if isinstance(core, ServerConnection):
-            core.admit(self._max_bytes)
+            core.set_message_size_limit(self._max_bytes)
         self._is_sparse = 0 < len(data) <= SMALL_MESSAGE_BYTES
-        core.receive(data, self._time(), self._until)
+        core.receive(data, self._time(), self._yield_at)
         core.report_memory(self._unsent, len(data))
-        if core.behind or not self._reading:
-            self._steer()
+        if core.has_pending_input or not self._reading:
+            self._update_read_backpressure()
         if core.out:
             # Written in the next turn, together with the responses on other sockets. The next
             # requests then also arrive together, so that each turn of the event loop handles more
             # of them.
-            server.mark(self)
+            server.mark_for_flush(self)
         else:
             self.flush()
             # Handlers collect work, such as entries for the log, and do it at the end of the turn
             # with ``call_soon``. This call schedules the flush after that work, so that its
             # responses are sent before the event loop waits for input again.
-            server.arm()
+            server.schedule_flush()
 
-    def _resume(self, max_bytes: int) -> None:
+    def _process_pending_input(self, max_bytes: int) -> None:
         """Process input that had to wait, unless the client has disconnected."""
         server = self._server
-        self._turn = server.turn
-        self._until = perf_counter() + server.limits.turn_seconds
+        self._iteration = server.iteration
+        self._yield_at = perf_counter() + server.limits.time_slice_seconds
         self._max_bytes = max_bytes
         try:
-            if self._has_left():
+            if self._has_disconnected():
                 self.transport.abort()
             elif not self.transport.is_closing():
                 self._receive(b"")
         except Exception as error:
-            server.link_failed(self, error)
+            server.on_connection_error(self, error)
 
-    def _has_left(self) -> bool:
+    def _has_disconnected(self) -> bool:
         """Whether the client has disconnected. The event loop reports this only after it has read
         all input, but this connection is not being read."""
         # An HTTP/1.1 client may send all its requests, close its sending side, and still wait for
         # the responses.
-        return has_left(self.transport, half=not isinstance(self._core, Http1Connection))
+        return has_disconnected(
+            self.transport, include_half_close=not isinstance(self._core, Http1Connection)
+        )
 
     def eof_received(self) -> bool:
         """Called when the client has closed its sending side. A current HTTP/1.1 response is still
@@ -176,11 +182,11 @@ class Link(asyncio.Protocol):
         if core is None:
             return False
         try:
-            unfinished = core.finish()
+            unfinished = core.on_eof()
             if unfinished:
                 self.flush()
         except Exception as error:
-            self._server.link_failed(self, error)
+            self._server.on_connection_error(self, error)
             return False
         # TLS does not support half-closed connections, and event loops log a warning if they are
         # requested.
@@ -189,67 +195,69 @@ class Link(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         if self._core is not None:
             self._core.account.close()
-            self._server.guarded(self, self._core.lost)
-        self._server.budget.cancel_pause(self._steer)
-        self._server.link_gone(self)
+            self._server.call_or_abort_connection(self, self._core.on_connection_lost)
+        self._server.budget.cancel_congestion_wait(self._update_read_backpressure)
+        self._server.on_connection_lost(self)
 
     def pause_writing(self) -> None:
         self._stalled = (self._time(), self.transport.get_write_buffer_size())
         if self._core is not None:
-            self._core.hold()
+            self._core.pause_writing()
 
     def resume_writing(self) -> None:
         self._stalled = None
-        self._stopped = False
+        self._send_buffer_full = False
         if self._core is not None:
-            self._server.guarded(self, self._core.release)
+            self._server.call_or_abort_connection(self, self._core.resume_writing)
             self._report_memory(self._core, 0)
             if not self._reading:
-                self._steer()
+                self._update_read_backpressure()
 
     # --- ours -----------------------------------------------------------------------------------
 
     @property
     def peer(self) -> str:
         """The client's address, as text."""
-        return _address(self.transport.get_extra_info("peername"))
+        return _format_peer_address(self.transport.get_extra_info("peername"))
 
-    def _choose(self) -> _Core | None:
+    def _detect_http_version(self) -> _SansIoConnection | None:
         """Choose the protocol by the first three bytes. HTTP/2's connection preface starts with
         "PRI", unlike any HTTP/1.1 method in use. Return None if more bytes are needed."""
-        early = self._early
-        if len(early) < 3 and PREFACE.startswith(early):
+        initial_data = self._initial_data
+        if len(initial_data) < 3 and PREFACE.startswith(initial_data):
             return None
-        self._early = b""
+        self._initial_data = b""
         server = self._server
         info = self.transport.get_extra_info
-        end = OtherEnd(self.peer, info("sslcontext") is not None, info("peercert"))
+        remote = RemotePeerInfo(self.peer, info("sslcontext") is not None, info("peercert"))
         now = self._time()
-        wake = partial(server.mark, self)
-        self._is_tls = end.secure
-        account = Account(server.budget, self._evict, is_peer=server.serves_peers)
-        core: _Core
-        if early.startswith(PREFACE[:3]):
-            service = server.service if end.secure else server.h2c_service
-            core = ServerConnection(service, server.limits, wake, now, end=end, account=account)
+        wake = partial(server.mark_for_flush, self)
+        self._is_tls = remote.secure
+        account = MemoryAccount(server.budget, self._evict_for_memory, is_peer=server.serves_peers)
+        core: _SansIoConnection
+        if initial_data.startswith(PREFACE[:3]):
+            context = server.context if remote.secure else server.h2c_context
+            core = ServerConnection(
+                context, server.limits, wake, now, remote=remote, account=account
+            )
         else:
             core = Http1Connection(
                 server.run_http,
                 server.limits,
                 wake,
                 now,
-                push=partial(server.guarded, self, self.flush),
-                stuck=self._is_stuck,
-                end=end,
+                flush=partial(server.call_or_abort_connection, self, self.flush),
+                is_retransmitting=self._is_retransmitting,
+                remote=remote,
                 wants_body_stream=server.wants_body_stream,
                 clock=perf_counter,
-                takes_upgrade=server.takes_upgrade,
+                accepts_upgrade=server.accepts_upgrade,
                 account=account,
             )
         self._core = core
         return core
 
-    def _is_stuck(self) -> bool:
+    def _is_retransmitting(self) -> bool:
         """Whether TCP is retransmitting data. The third byte of Linux's TCP_INFO is the number of
         retransmissions."""
         if not _TCP_INFO or self.transport.is_closing():
@@ -267,70 +275,79 @@ class Link(asyncio.Protocol):
         transport = self.transport
         if core is None or transport.is_closing():
             return  # lost since it was marked
-        data = core.take()
-        if self._ending is not None:
+        data = core.take_output()
+        if self._abort_at is not None:
             return  # the output is already half-closed, so this response is too late
         if data:
             self._write(data)
-            if self._stalled is not None and not self._stopped:
-                self._stopped = transport.get_write_buffer_size() > self._server.limits.max_unsent
+            if self._stalled is not None and not self._send_buffer_full:
+                self._send_buffer_full = (
+                    transport.get_write_buffer_size() > self._server.limits.max_unsent
+                )
         if data or self._unsent:
             self._report_memory(core, len(data))
         # A handler that resumes a paused call outside of ``data_received`` can also leave input for
         # later.
-        if core.behind or core.choked or self._stopped or not self._reading:
-            self._steer()
-        if core.closed and self._ending is None:
-            self._end()
+        if (
+            core.has_pending_input
+            or core.should_pause_reading
+            or self._send_buffer_full
+            or not self._reading
+        ):
+            self._update_read_backpressure()
+        if core.closed and self._abort_at is None:
+            self._close_gracefully()
 
     def _write(self, data: bytes) -> None:
         self._is_silent = False
-        if not self._is_tls or len(data) <= _TLS_WRITE:
+        if not self._is_tls or len(data) <= _MAX_TLS_WRITE_BYTES:
             self.transport.write(data)
             return
-        for start in range(0, len(data), _TLS_WRITE):
+        for start in range(0, len(data), _MAX_TLS_WRITE_BYTES):
             if not self.transport.is_closing():
-                self.transport.write(data[start : start + _TLS_WRITE])
+                self.transport.write(data[start : start + _MAX_TLS_WRITE_BYTES])
 
-    def _report_memory(self, core: _Core, written: int) -> None:
-        left = self.transport.get_write_buffer_size()
+    def _report_memory(self, core: _SansIoConnection, written: int) -> None:
+        unsent = self.transport.get_write_buffer_size()
         # The transport keeps a write in memory until its last byte is sent.
-        if left or self._unsent:
+        if unsent or self._unsent:
             writes = self._unsent_writes
             if written:
                 writes.append(written)
                 self._unsent += written
-            while writes and self._unsent - writes[0] >= left:
+            while writes and self._unsent - writes[0] >= unsent:
                 self._unsent -= writes.popleft()
         core.report_memory(self._unsent, written)
 
-    def _evict(self) -> None:
+    def _evict_for_memory(self) -> None:
         """Close the connection, because the memory budget is used up."""
         core, transport = self._core, self.transport
         if isinstance(core, Http1Connection):
-            core.drop_input()  # others may read a hundred megabytes before `connection_lost`
-        elif core is not None and not (self._ending or transport.is_closing()):
-            why = MemoryBudgetExhausted.message.encode()
-            transport.write(goaway(core.last_sid, ErrorCode.ENHANCE_YOUR_CALM, why))
+            core.close_and_drop_buffers()  # others may read a hundred megabytes before `connection_lost`
+        elif core is not None and not (self._abort_at or transport.is_closing()):
+            reason = MemoryBudgetExhausted.message.encode()
+            transport.write(encode_goaway(core.last_sid, ErrorCode.ENHANCE_YOUR_CALM, reason))
             core.drop_buffers()
         transport.abort()
 
-    def _steer(self) -> None:
+    def _update_read_backpressure(self) -> None:
         """Decide whether to read the socket, and whether to process waiting input in a later
         turn."""
         core = self._core
         if core is None or self.transport.is_closing():
             return
-        waits = self._stopped or core.choked
-        if waits and self._server.budget.delays_large_requests:
-            self._server.budget.pause(self._steer)
-        if core.behind and not waits:
+        is_blocked = self._send_buffer_full or core.should_pause_reading
+        if is_blocked and self._server.budget.delays_large_requests:
+            self._server.budget.wait_until_uncongested(self._update_read_backpressure)
+        if core.has_pending_input and not is_blocked:
             min_bytes = core.postponed_bytes if isinstance(core, ServerConnection) else 0
-            self._server.scheduler.add(self, self._resume, min_bytes, is_sparse=self._is_sparse)
-            self._server.arm()
+            self._server.scheduler.add(
+                self, self._process_pending_input, min_bytes, is_sparse=self._is_sparse
+            )
+            self._server.schedule_flush()
         # More input would only wait in this process instead of in the socket, where TCP slows down
         # the client.
-        reading = not (core.behind or waits)
+        reading = not (core.has_pending_input or is_blocked)
         if reading is self._reading:
             return
         self._reading = reading
@@ -339,11 +356,11 @@ class Link(asyncio.Protocol):
         else:
             self.transport.pause_reading()
 
-    def _end(self) -> None:
+    def _close_gracefully(self) -> None:
         """Close the connection after the last output, but give the peer time to read it. If it was
         closed immediately with unread input, TCP would send a reset, and the peer could lose the
         last bytes."""
-        self._ending = self._time() + _LINGER
+        self._abort_at = self._time() + _LINGER_SECONDS
         if self.transport.can_write_eof() and not self.transport.is_closing():
             try:
                 self.transport.write_eof()
@@ -353,7 +370,7 @@ class Link(asyncio.Protocol):
             # A TLS connection can only be closed in both directions. The transport does not report
             # how much of its data is unsent, so it gets as much time as a socket that accepts no
             # data.
-            self._ending += self._server.limits.write_stall_timeout
+            self._abort_at += self._server.limits.write_stall_timeout
             self.transport.close()
 
     @property
@@ -367,54 +384,54 @@ class Link(asyncio.Protocol):
             self._core.drain(self._time())
             self.flush()
 
-    def sweep(self, now: float) -> None:
+    def check_timeouts(self, now: float) -> None:
         """Enforce the connection's timeouts. Called every second."""
         limits = self._server.limits
         # While a socket is not being read, the event loop does not report that the client has
         # disconnected.
-        if not self._reading and not self.transport.is_closing() and self._has_left():
+        if not self._reading and not self.transport.is_closing() and self._has_disconnected():
             self.transport.abort()
-        elif self._ending is not None:
-            left = self.transport.get_write_buffer_size()
-            if now >= self._ending + (limits.write_stall_timeout if left else 0.0):
+        elif self._abort_at is not None:
+            unsent = self.transport.get_write_buffer_size()
+            if now >= self._abort_at + (limits.write_stall_timeout if unsent else 0.0):
                 self.transport.abort()
         elif self._core is None:
-            if now >= self._since + limits.handshake_timeout:
+            if now >= self._accepted_at + limits.handshake_timeout:
                 self.transport.abort()
         elif self._core.next_check <= now:
-            self._core.tick(now)
+            self._core.check_timeouts(now)
             self.flush()
         if self._stalled is not None:
-            self._check_stall(now)
-        self._probe()
+            self._check_write_stall(now)
+        self._ping_if_silent()
         if self._unsent and self._core is not None:
             self._report_memory(self._core, 0)  # the transport does not report its last bytes
 
-    def _probe(self) -> None:
+    def _ping_if_silent(self) -> None:
         """Send a PING if the connection has neither been read nor written since the last sweep. If
         the client has closed its socket, the end of its input is stuck behind the rest, but its
         system responds with a reset."""
         was_silent, self._is_silent = self._is_silent, not self._reading and self._stalled is None
         if was_silent and self._is_silent and isinstance(self._core, ServerConnection):
-            self._core.send(ping(bytes(8)))
+            self._core.queue_frames(encode_ping(bytes(8)))
 
-    def _check_stall(self, now: float) -> None:
+    def _check_write_stall(self, now: float) -> None:
         """Disconnect a peer whose socket has accepted no data for ``write_stall_timeout``
         seconds."""
         assert self._stalled is not None
         since, size = self._stalled
-        left = self.transport.get_write_buffer_size()
-        if left < size:
-            self._stalled = (now, left)
+        unsent = self.transport.get_write_buffer_size()
+        if unsent < size:
+            self._stalled = (now, unsent)
         elif now >= since + self._server.limits.write_stall_timeout:
             self.transport.abort()
 
 
-def _address(name: object) -> str:
+def _format_peer_address(peername: object) -> str:
     """Return ``host:port``, or an empty text for a Unix socket."""
-    if not isinstance(name, tuple):
+    if not isinstance(peername, tuple):
         return ""
-    host, port = name[:2]
+    host, port = peername[:2]
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
@@ -429,9 +446,9 @@ class GrpcServer:
     its connection.
 
     ``wants_body_stream`` selects the HTTP/1.1 requests whose handlers read the body as it arrives
-    (``chunks``). ``takes_upgrade`` selects those whose handlers use another protocol on the
+    (``chunks``). ``accepts_upgrade`` selects those whose handlers use another protocol on the
     connection, such as WebSocket: the handler responds with status 101, and reads the client's data
-    from the request's ``source``. ``refuse_size`` returns the response to requests whose body
+    from the request's ``source``. ``too_large_handler`` returns the response to requests whose body
     exceeds ``Limits.max_http_body``.
 
     All servers of a member share one memory ``budget``. If it has to close connections, it spares
@@ -440,14 +457,14 @@ class GrpcServer:
 
     def __init__(
         self,
-        methods: Mapping[str, Method],
+        methods: Mapping[str, GrpcMethod],
         http_handler: HttpHandler | None = None,
         limits: Limits | None = None,
         *,
-        report: Report = log_failure,
-        wants_body_stream: WantsSource | None = None,
-        takes_upgrade: WantsSource | None = None,
-        refuse_size: Callable[[HttpRequest], HttpResponse] = refuse_size,
+        report: ErrorReporter = log_request_error,
+        wants_body_stream: RequestPredicate | None = None,
+        accepts_upgrade: RequestPredicate | None = None,
+        too_large_handler: Callable[[HttpRequest], HttpResponse] = too_large_response,
         http_over_h2c: bool = True,
         budget: MemoryBudget | None = None,
         serves_peers: bool = False,
@@ -455,83 +472,98 @@ class GrpcServer:
         self.loop = asyncio.get_running_loop()
         self.limits = limits or Limits()
         self.wants_body_stream = wants_body_stream
-        self.takes_upgrade = takes_upgrade
-        self.links: set[Link] = set()
+        self.accepts_upgrade = accepts_upgrade
+        self.connections: set[ServerSocketProtocol] = set()
         self.budget = budget or MemoryBudget()
         self.serves_peers = serves_peers
         # Counts the turns of the event loop in which connections were served. Each turn has a new
         # time limit.
-        self.turn = 0
-        # When the time for new input in this turn ends (``_NEW_SHARES``), or 0 if there was none
+        self.iteration = 0
+        # When the time for new input in this turn ends (``_NEW_INPUT_SLICES``), or 0 if there was none
         # yet.
-        self._end_of_turn = 0.0
-        self.scheduler = Scheduler(self.limits.turn_seconds * _SHARES, perf_counter)
+        self._new_input_deadline = 0.0
+        self.scheduler = InputScheduler(
+            self.limits.time_slice_seconds * _SLICES_PER_QUEUE, perf_counter
+        )
         # Bytes of gRPC messages received and sent by closed connections.
         self._past_bytes = (0, 0)
-        self._deadlines = TimedDeadlines(self.loop, report)
+        self._deadlines = DeadlineTimer(self.loop, report)
         self._report = report
         self._draining = False
-        self._responder = Responder(http_handler, report, refuse_size)
-        self.run_http = self._responder.run
+        self._dispatcher = HttpDispatcher(http_handler, report, too_large_handler)
+        self.run_http = self._dispatcher.dispatch
         http = self.run_http if http_handler is not None else None
         self._deferred: deque[Callable[[], None]] = deque()
-        service = partial(
-            Service, methods, self._deadlines, report=report, clock=perf_counter, defer=self._defer
+        make_context = partial(
+            SharedServerContext,
+            methods,
+            self._deadlines,
+            report=report,
+            clock=perf_counter,
+            defer=self._defer,
         )
-        self.service = service(http=http)
-        self.h2c_service = self.service if http_over_h2c else service()
+        self.context = make_context(http=http)
+        self.h2c_context = self.context if http_over_h2c else make_context()
         self._listeners: list[asyncio.Server] = []
-        self._dirty: list[Link] = []
-        self._armed = False
+        self._dirty: list[ServerSocketProtocol] = []
+        self._flush_scheduled = False
         self._sweeper: asyncio.TimerHandle | None = None
-        self._emptied = asyncio.Event()
-        self._turned_away = 0
-        self._trimmer = Trimmer(self.budget)
+        self._all_closed = asyncio.Event()
+        self._rejected_count = 0
+        self._trimmer = MemoryTrimmer(self.budget)
 
     def message_bytes(self) -> tuple[int, int]:
         """Return the bytes of gRPC messages received and sent so far, including their prefixes of
         five bytes."""
-        each = [self._past_bytes, *(link.message_bytes for link in self.links)]
-        return sum(received for received, _ in each), sum(sent for _, sent in each)
+        counts = [self._past_bytes, *(connection.message_bytes for connection in self.connections)]
+        return sum(received for received, _ in counts), sum(sent for _, sent in counts)
 
     # --- listening ------------------------------------------------------------------------------
 
-    async def listen(self, sock: sockets.socket, *, accept: Accept | None = None) -> None:
+    async def listen(
+        self, sock: sockets.socket, *, accept: ProtocolFactoryWrapper | None = None
+    ) -> None:
         """Serve on a socket that is bound to its address. Raises OSError."""
-        new_link = partial(Link, self)
-        make = new_link if accept is None else accept(new_link, self.has_room)
+        new_connection = partial(ServerSocketProtocol, self)
+        protocol_factory = (
+            new_connection if accept is None else accept(new_connection, self.can_accept_connection)
+        )
         # uvloop calls listen() itself, but ignores failures, so a member could start without its
         # port.
-        sock.listen(BACKLOG)
-        for number in range(_ACCEPTS):
-            own = sock.dup() if number else sock
-            self._listeners.append(await self.loop.create_server(make, sock=own, backlog=BACKLOG))
+        sock.listen(LISTEN_BACKLOG)
+        for number in range(_ACCEPTS_PER_ITERATION):
+            listen_socket = sock.dup() if number else sock
+            self._listeners.append(
+                await self.loop.create_server(
+                    protocol_factory, sock=listen_socket, backlog=LISTEN_BACKLOG
+                )
+            )
         if self._sweeper is None:
-            self._sweeper = self.loop.call_later(_SWEEP, self._sweep)
+            self._sweeper = self.loop.call_later(_SWEEP_INTERVAL_SECONDS, self._run_periodic_checks)
 
-    def adopt(self, transport: asyncio.Transport, early: bytes) -> None:
+    def adopt_connection(self, transport: asyncio.Transport, initial_data: bytes) -> None:
         """Serve a connection that this side has opened, as if the other side had opened it.
-        ``early`` is data that has already arrived."""
-        link = Link(self)
-        transport.set_protocol(link)
-        link.connection_made(transport)
-        if early:
-            link.data_received(early)
+        ``initial_data`` is data that has already arrived."""
+        connection = ServerSocketProtocol(self)
+        transport.set_protocol(connection)
+        connection.connection_made(transport)
+        if initial_data:
+            connection.data_received(initial_data)
 
-    def _sweep(self) -> None:
-        self._sweeper = self.loop.call_later(_SWEEP, self._sweep)
-        if self._turned_away:
-            count, self._turned_away = self._turned_away, 0
+    def _run_periodic_checks(self) -> None:
+        self._sweeper = self.loop.call_later(_SWEEP_INTERVAL_SECONDS, self._run_periodic_checks)
+        if self._rejected_count:
+            count, self._rejected_count = self._rejected_count, 0
             lg.warn("rejected connections: too many open files", connections=count)
-        self._sweep_budget()
-        self._trimmer.sweep()
+        self._sweep_memory_budget()
+        self._trimmer.trim_after_burst()
         now = self.loop.time()
-        for link in list(self.links):
-            self.guarded(link, partial(link.sweep, now))
+        for connection in list(self.connections):
+            self.call_or_abort_connection(connection, partial(connection.check_timeouts, now))
 
-    def _sweep_budget(self) -> None:
+    def _sweep_memory_budget(self) -> None:
         budget = self.budget
-        budget.sweep()
+        budget.run_periodic_checks()
         count, budget.logged_evictions = budget.evicted - budget.logged_evictions, budget.evicted
         if count:
             lg.warn(
@@ -543,100 +575,102 @@ class GrpcServer:
 
     # --- output ---------------------------------------------------------------------------------
 
-    def mark(self, link: Link) -> None:
+    def mark_for_flush(self, connection: ServerSocketProtocol) -> None:
         """Write the connection's output in the next turn of the event loop, together with that of
         all others."""
-        if not self._armed:
-            self.arm()
-        self._dirty.append(link)
+        if not self._flush_scheduled:
+            self.schedule_flush()
+        self._dirty.append(connection)
 
-    def arm(self) -> None:
+    def schedule_flush(self) -> None:
         """Call ``flush`` in the next turn of the event loop, after everything that is already
         scheduled."""
-        if not self._armed:
-            self._armed = True
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
             self.loop.call_soon(self.flush)
 
     def flush(self) -> None:
         """Write the output of all marked connections. This starts a new turn for the time
         limits."""
-        self._armed = False
-        self.turn += 1
-        self._end_of_turn = 0.0
+        self._flush_scheduled = False
+        self.iteration += 1
+        self._new_input_deadline = 0.0
         dirty, self._dirty = self._dirty, []
-        for link in dirty:
-            self.guarded(link, link.flush)
+        for connection in dirty:
+            self.call_or_abort_connection(connection, connection.flush)
         if self.scheduler.has_work():
-            self.scheduler.run_turn()
+            self.scheduler.run_iteration()
             if self.scheduler.has_work():
-                self.arm()
+                self.schedule_flush()
 
-    def share(self) -> tuple[float, int]:
+    def allocate_time_slice(self) -> tuple[float, int]:
         """Return until when a connection with new input may use the event loop, as a time of
         ``perf_counter``, and the size in bytes of the largest message that it may run."""
-        now, seconds = perf_counter(), self.limits.turn_seconds
-        if not self._end_of_turn:
-            self._end_of_turn = now + seconds * _NEW_SHARES
-        excess = now - self._end_of_turn
+        now, seconds = perf_counter(), self.limits.time_slice_seconds
+        if not self._new_input_deadline:
+            self._new_input_deadline = now + seconds * _NEW_INPUT_SLICES
+        excess = now - self._new_input_deadline
         if excess <= 0:
-            return min(now + seconds, self._end_of_turn), ANY_MESSAGE_BYTES
-        return now, SMALL_MESSAGE_BYTES if excess < seconds * _NEW_SHARES else 0
+            return min(now + seconds, self._new_input_deadline), UNLIMITED_MESSAGE_BYTES
+        return now, SMALL_MESSAGE_BYTES if excess < seconds * _NEW_INPUT_SLICES else 0
 
-    def _defer(self, work: Callable[[], None]) -> None:
-        """Call ``work`` in a later turn. All such work together gets the time of one connection."""
+    def _defer(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` in a later turn. All such work together gets the time of one connection."""
         if not self._deferred:
             self.loop.call_soon(self._run_deferred)
-        self._deferred.append(work)
+        self._deferred.append(callback)
 
     def _run_deferred(self) -> None:
-        until = perf_counter() + self.limits.turn_seconds
+        deadline = perf_counter() + self.limits.time_slice_seconds
         while self._deferred:
             try:
                 self._deferred[0]()  # still in the queue, so that `_defer` schedules nothing
             except Exception as error:
                 self._report("a closed connection", error)
             self._deferred.popleft()
-            if self._deferred and perf_counter() >= until:
+            if self._deferred and perf_counter() >= deadline:
                 self.loop.call_soon(self._run_deferred)
                 return
 
-    def guarded(self, link: Link, work: Callable[[], None]) -> None:
-        """Call ``work`` for a connection. An exception ends only this connection."""
+    def call_or_abort_connection(
+        self, connection: ServerSocketProtocol, callback: Callable[[], None]
+    ) -> None:
+        """Call ``callback`` for a connection. An exception ends only this connection."""
         try:
-            work()
+            callback()
         except Exception as error:
-            self.link_failed(link, error)
+            self.on_connection_error(connection, error)
 
-    def link_failed(self, link: Link, error: Exception) -> None:
+    def on_connection_error(self, connection: ServerSocketProtocol, error: Exception) -> None:
         """Close a connection because of an exception that does not belong to any of its calls."""
-        link.transport.abort()
-        self._report(f"the connection of {link.peer}", error)
+        connection.transport.abort()
+        self._report(f"the connection of {connection.peer}", error)
 
     # --- the end --------------------------------------------------------------------------------
 
-    def link_made(self, link: Link) -> None:
-        self.links.add(link)
+    def on_connection_made(self, connection: ServerSocketProtocol) -> None:
+        self.connections.add(connection)
         if self._draining:  # accepted just before listening stopped
-            link.transport.close()
-        elif not self.has_room(link.transport):
-            link.transport.abort()
+            connection.transport.close()
+        elif not self.can_accept_connection(connection.transport):
+            connection.transport.abort()
 
-    def has_room(self, transport: asyncio.BaseTransport) -> bool:
+    def can_accept_connection(self, transport: asyncio.BaseTransport) -> bool:
         """Whether a new connection can be accepted, which requires that enough file descriptors are
         left for the log. Rejected connections are counted, to be logged."""
-        if has_spare_files(transport, self.limits.spare_files):
+        if has_enough_free_fds(transport, self.limits.reserved_fds):
             return True
-        self._turned_away += 1
+        self._rejected_count += 1
         return False
 
-    def link_gone(self, link: Link) -> None:
-        (received, sent), past = link.message_bytes, self._past_bytes
+    def on_connection_lost(self, connection: ServerSocketProtocol) -> None:
+        (received, sent), past = connection.message_bytes, self._past_bytes
         self._past_bytes = past[0] + received, past[1] + sent
-        self.links.discard(link)
-        self.scheduler.discard(link)
-        self.budget.update()
-        if not self.links:
-            self._emptied.set()
+        self.connections.discard(connection)
+        self.scheduler.discard(connection)
+        self.budget.on_usage_changed()
+        if not self.connections:
+            self._all_closed.set()
 
     def stop_listening(self) -> None:
         for listener in self._listeners:
@@ -647,20 +681,20 @@ class GrpcServer:
         Call ``close`` afterwards."""
         self._draining = True
         self.stop_listening()
-        self._emptied.clear()
-        for link in list(self.links):
-            self.guarded(link, link.drain)
-        if self.links:
+        self._all_closed.clear()
+        for connection in list(self.connections):
+            self.call_or_abort_connection(connection, connection.drain)
+        if self.connections:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._emptied.wait(), timeout)
+                await asyncio.wait_for(self._all_closed.wait(), timeout)
 
     def close(self) -> None:
         """Close all connections immediately, which ends their calls."""
         self._draining = True  # for connections that were accepted but not yet reported
         self.stop_listening()
-        for link in list(self.links):
-            link.transport.abort()
-        self._responder.close()
+        for connection in list(self.connections):
+            connection.transport.abort()
+        self._dispatcher.close()
         self._deadlines.stop()
         if self._sweeper is not None:
             self._sweeper.cancel()

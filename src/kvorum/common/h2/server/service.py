@@ -5,25 +5,25 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from kvorum.common.errors import Report
-from kvorum.common.h2.core.deadlines import Deadlines
-from kvorum.common.h2.core.hpack import Field
+from kvorum.common.errors import ErrorReporter
+from kvorum.common.h2.core.deadlines import DeadlineQueue
+from kvorum.common.h2.core.hpack import HeaderField
 from kvorum.common.h2.core.status import decode_timeout
-from kvorum.common.h2.server.heads import RequestHead, build_head
+from kvorum.common.h2.server.heads import RequestHeaders, parse_request_headers
 from kvorum.common.h2.server.http import HttpRequest, ResponseWriter
-from kvorum.common.h2.server.method import Method
+from kvorum.common.h2.server.method import GrpcMethod
 
 # Number of request headers to cache for all connections, and the maximum size of their fields.
-_SHARED_HEADS: Final = 1024
-_SHARED_HEAD_SIZE: Final = 2048
+_HEADER_CACHE_ENTRIES: Final = 1024
+_MAX_CACHED_HEADER_BYTES: Final = 2048
 
 
-def standing_still() -> float:
+def frozen_clock() -> float:
     """A clock for tests and for servers without time limits, on which no time passes."""
     return 0.0
 
 
-class Service:
+class SharedServerContext:
     """The methods and functions that a server's calls need.
 
     ``http`` handles requests that are not gRPC. ``report`` receives exceptions from handlers,
@@ -34,12 +34,12 @@ class Service:
 
     def __init__(
         self,
-        methods: Mapping[str, Method],
-        deadlines: Deadlines,
+        methods: Mapping[str, GrpcMethod],
+        deadlines: DeadlineQueue,
         *,
         http: Callable[[ResponseWriter, HttpRequest], None] | None = None,
-        report: Report,
-        clock: Callable[[], float] = standing_still,
+        report: ErrorReporter,
+        clock: Callable[[], float] = frozen_clock,
         defer: Callable[[Callable[[], None]], None] | None = None,
     ) -> None:
         self.defer = defer
@@ -48,40 +48,42 @@ class Service:
         self.deadlines = deadlines
         self.http = http
         self.report = report
-        self._heads: dict[tuple[Field, ...], RequestHead] = {}
+        self._header_cache: dict[tuple[HeaderField, ...], RequestHeaders] = {}
 
-    def head(self, sid: int, fields: list[Field]) -> RequestHead:
+    def get_request_headers(self, sid: int, fields: list[HeaderField]) -> RequestHeaders:
         """Return the validated headers for these fields, from the cache if possible.
 
         The cache ignores grpc-timeout, because clients with a deadline send a different value with
         each call. Raises StreamFault for malformed headers.
         """
-        at = len(fields) - 1
-        while at >= 0 and fields[at][0] != b"grpc-timeout":
-            at -= 1
-        if at < 0:
-            return self._known(sid, fields)
+        index = len(fields) - 1
+        while index >= 0 and fields[index][0] != b"grpc-timeout":
+            index -= 1
+        if index < 0:
+            return self._get_or_parse_headers(sid, fields)
         # A pseudo-header field after grpc-timeout is malformed, but would be valid if grpc-timeout
         # was removed. So such fields are checked in their original form.
-        if at + 1 == len(fields) or fields[at + 1][0][:1] != b":":
-            rest = fields[:at] + fields[at + 1 :]
-            head = self._heads.get(tuple(rest)) or self._known(sid, rest)
-            if head.method is not None and head.timeout is None:
-                timeout = decode_timeout(fields[at][1])
+        if index + 1 == len(fields) or fields[index + 1][0][:1] != b":":
+            other_fields = fields[:index] + fields[index + 1 :]
+            headers = self._header_cache.get(tuple(other_fields)) or self._get_or_parse_headers(
+                sid, other_fields
+            )
+            if headers.method is not None and headers.timeout is None:
+                timeout = decode_timeout(fields[index][1])
                 if timeout is not None and timeout > 0:
-                    return head.with_timeout(timeout)
-        return self._build(sid, fields)
+                    return headers.with_timeout(timeout)
+        return self._parse_headers(sid, fields)
 
-    def _known(self, sid: int, fields: list[Field]) -> RequestHead:
+    def _get_or_parse_headers(self, sid: int, fields: list[HeaderField]) -> RequestHeaders:
         key = tuple(fields)
-        head = self._heads.get(key)
-        if head is None:
-            head = self._build(sid, fields)
-            if sum(len(name) + len(value) for name, value in fields) <= _SHARED_HEAD_SIZE:
-                if len(self._heads) >= _SHARED_HEADS:
-                    self._heads.clear()
-                self._heads[key] = head
-        return head
+        headers = self._header_cache.get(key)
+        if headers is None:
+            headers = self._parse_headers(sid, fields)
+            if sum(len(name) + len(value) for name, value in fields) <= _MAX_CACHED_HEADER_BYTES:
+                if len(self._header_cache) >= _HEADER_CACHE_ENTRIES:
+                    self._header_cache.clear()
+                self._header_cache[key] = headers
+        return headers
 
-    def _build(self, sid: int, fields: list[Field]) -> RequestHead:
-        return build_head(sid, fields, self.methods, http=self.http is not None)
+    def _parse_headers(self, sid: int, fields: list[HeaderField]) -> RequestHeaders:
+        return parse_request_headers(sid, fields, self.methods, serves_http=self.http is not None)

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 
-class ClientsHandshake(Protocol):
+class IncomingHandshake(Protocol):
     """A handshake that a client has started."""
 
     hello: bytes
@@ -28,7 +28,7 @@ class ClientsHandshake(Protocol):
         """Tell the other side why the handshake failed. The socket is closed right afterwards."""
 
 
-class TlsConnection(ssl.SSLObject):
+class AlertSendingSslObject(ssl.SSLObject):
     """The TLS state of a connection. ``send_alert`` and ``outgoing`` are set right after its
     creation."""
 
@@ -41,65 +41,65 @@ class TlsConnection(ssl.SSLObject):
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise
         except ssl.SSLError as error:
-            self.send_alert(self.alert_for(error))
+            self.send_alert(self.get_alert_for_error(error))
             raise
 
-    def alert_for(self, _: ssl.SSLError) -> bytes:
+    def get_alert_for_error(self, _: ssl.SSLError) -> bytes:
         """Return the alert to send to the other side."""
         # OpenSSL has written the alert to this buffer, from which the event loop would have sent
         # it.
         return self.outgoing.read()
 
 
-_BAD_CERTIFICATE: Final = b"\x15\x03\x03\x00\x02\x02\x2a"
+_BAD_CERTIFICATE_ALERT: Final = b"\x15\x03\x03\x00\x02\x02\x2a"
 """The alert bad_certificate (RFC 8446, section 6). It is not encrypted, because a client does not
 encrypt anything before it has accepted the server's certificate. OpenSSL's servers accept this."""
 
 
-class OpenedConnection(TlsConnection):
-    """The TLS state of an outgoing connection. ``check`` is set right after its creation."""
+class ClientSslObject(AlertSendingSslObject):
+    """The TLS state of an outgoing connection. ``check_certificate`` is set right after its creation."""
 
-    check: Callable[[ssl.SSLObject], None]
+    check_certificate: Callable[[ssl.SSLObject], None]
 
     def do_handshake(self) -> None:
         try:
             super().do_handshake()
-            self.check(self)
+            self.check_certificate(self)
         except ssl.SSLError:
             raise
         except OSError as error:
             # In earlier versions of TLS, the server has already completed its handshake.
             if self.version() == "TLSv1.3":
-                self.send_alert(_BAD_CERTIFICATE)
+                self.send_alert(_BAD_CERTIFICATE_ALERT)
             # Event loops expect only this type of error from a handshake, and log readers need the
             # reason.
-            refusal = ssl.SSLError(ssl.SSL_ERROR_SSL, str(error))
-            refusal.reason = str(error)
-            raise refusal from error
+            ssl_error = ssl.SSLError(ssl.SSL_ERROR_SSL, str(error))
+            ssl_error.reason = str(error)
+            raise ssl_error from error
 
-    def alert_for(self, error: ssl.SSLError) -> bytes:
+    def get_alert_for_error(self, error: ssl.SSLError) -> bytes:
         """Return the alert that Go sends for all problems with a server's certificate, because
         people search the logs of members for it."""
-        alert = super().alert_for(error)
-        return _BAD_CERTIFICATE if isinstance(error, ssl.SSLCertVerificationError) else alert
+        alert = super().get_alert_for_error(error)
+        return _BAD_CERTIFICATE_ALERT if isinstance(error, ssl.SSLCertVerificationError) else alert
 
 
-class AcceptingContext(ssl.SSLContext):
+class ServerSslContext(ssl.SSLContext):
     """The context for incoming connections. Before each connection object is created, set ``next``
     to its handshake, because event loops cannot pass it as an argument."""
 
-    sslobject_class = TlsConnection
-    next: ClientsHandshake
+    sslobject_class = AlertSendingSslObject
+    next: IncomingHandshake
 
-    def wrap_bio(self, incoming: Any, outgoing: Any, *args: Any, **named: Any) -> ssl.SSLObject:
+    def wrap_bio(self, incoming: Any, outgoing: Any, *args: Any, **kwargs: Any) -> ssl.SSLObject:
         incoming.write(self.next.hello)
-        made = super().wrap_bio(incoming, outgoing, *args, **named)
-        assert isinstance(made, TlsConnection)
-        made.send_alert, made.outgoing = self.next.send_alert, outgoing
-        return made
+        ssl_object = super().wrap_bio(incoming, outgoing, *args, **kwargs)
+        assert isinstance(ssl_object, AlertSendingSslObject)
+        ssl_object.send_alert, ssl_object.outgoing = self.next.send_alert, outgoing
+        return ssl_object
 
 
-def verify_as_go(context: ssl.SSLContext) -> None:
+def set_go_compatible_verify_flags(context: ssl.SSLContext) -> None:
     """Make connections of ``context`` accept the same certificates as Go does, whatever Python's
     default is.
 
@@ -110,28 +110,33 @@ def verify_as_go(context: ssl.SSLContext) -> None:
     context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
 
 
-OPENED: ContextVar[int] = ContextVar("OPENED", default=-1)
+CONNECTING_FD: ContextVar[int] = ContextVar("OPENED", default=-1)
 """The file descriptor of the connection that is being opened, because event loops do not pass it to
 the context. It is a number and not a socket object, because that would close its descriptor when it
 is garbage-collected, and by then the descriptor may belong to another connection."""
 
 
-def opening_context(check: Callable[[ssl.SSLObject], None]) -> ssl.SSLContext:
-    """Return a context for outgoing connections. `OPENED` contains the descriptor of each.
-    ``check`` raises OSError if a server's certificate is valid, but not allowed."""
+def create_client_context(check_certificate: Callable[[ssl.SSLObject], None]) -> ssl.SSLContext:
+    """Return a context for outgoing connections. `CONNECTING_FD` contains the descriptor of each.
+    ``check_certificate`` raises OSError if a server's certificate is valid, but not allowed."""
 
     # Defined here because gevent may replace the base class after this module was imported.
-    class OpeningContext(ssl.SSLContext):
-        sslobject_class = OpenedConnection
+    class ClientSslContext(ssl.SSLContext):
+        sslobject_class = ClientSslObject
 
-        def wrap_bio(self, incoming: Any, outgoing: Any, *args: Any, **named: Any) -> ssl.SSLObject:
-            made = super().wrap_bio(incoming, outgoing, *args, **named)
-            assert isinstance(made, OpenedConnection)
-            made.send_alert, made.outgoing = partial(send_alert, OPENED.get()), outgoing
-            made.check = check
-            return made
+        def wrap_bio(
+            self, incoming: Any, outgoing: Any, *args: Any, **kwargs: Any
+        ) -> ssl.SSLObject:
+            ssl_object = super().wrap_bio(incoming, outgoing, *args, **kwargs)
+            assert isinstance(ssl_object, ClientSslObject)
+            ssl_object.send_alert, ssl_object.outgoing = (
+                partial(send_alert, CONNECTING_FD.get()),
+                outgoing,
+            )
+            ssl_object.check_certificate = check_certificate
+            return ssl_object
 
-    return OpeningContext(ssl.PROTOCOL_TLS_CLIENT)
+    return ClientSslContext(ssl.PROTOCOL_TLS_CLIENT)
 
 
 def send_alert(fd: int, alert: bytes) -> None:

@@ -9,15 +9,15 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from kvorum.common.net.tls.pem import PemBlock, read_pem
-from kvorum.common.net.tls.rules import BadCredentials
+from kvorum.common.net.tls.pem import PemBlock, parse_pem
+from kvorum.common.net.tls.rules import TlsConfigError
 
-_PEM: Final = b"-----BEGIN "
+_PEM_MARKER: Final = b"-----BEGIN "
 
 _PIPE_BYTES: Final = 1 << 16
 """Capacity of a pipe without a reader."""
 
-_PAIR_FAULTS: Final = {
+_KEY_PAIR_ERRORS: Final = {
     "KEY_VALUES_MISMATCH": "tls: private key does not match public key",
     "KEY_TYPE_MISMATCH": "tls: private key type does not match public key type",
     "EE_KEY_TOO_SMALL": "the key is too short: RSA keys need at least 2048 bits",
@@ -25,117 +25,121 @@ _PAIR_FAULTS: Final = {
 }
 
 
-def fingerprint(path: str) -> tuple[int, ...]:
+def stat_fingerprint(path: str) -> tuple[int, ...]:
     """Return numbers that change whenever the file does, or an empty tuple if the file does not
     exist."""
     try:
-        found = os.stat(path)
+        stat = os.stat(path)
     except OSError:
         return ()
     # A replaced file can have the same size and modification time, but not the same inode and
     # ctime.
-    return found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+    return stat.st_dev, stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns
 
 
-def load_pair(context: ssl.SSLContext, cert_file: str, key_file: str) -> None:
+def load_key_pair(context: ssl.SSLContext, cert_file: str, key_file: str) -> None:
     """Make connections of ``context`` present this certificate. Raises BadCredentials."""
-    if _PEM not in _read(cert_file):
-        raise BadCredentials(f"{cert_file}: tls: failed to find any PEM data in certificate input")
-    key = _read(key_file)
-    if _PEM not in key:
-        raise BadCredentials(f"{key_file}: tls: failed to find any PEM data in key input")
+    if _PEM_MARKER not in _read_file(cert_file):
+        raise TlsConfigError(f"{cert_file}: tls: failed to find any PEM data in certificate input")
+    key = _read_file(key_file)
+    if _PEM_MARKER not in key:
+        raise TlsConfigError(f"{key_file}: tls: failed to find any PEM data in key input")
     if b"ENCRYPTED" in key:
-        raise BadCredentials(
+        raise TlsConfigError(
             f"{key_file}: the key has a password. Remove it: openssl pkey -in {key_file} -out"
             " NEW_FILE"
         )
     try:
-        _load_chain(context, cert_file, key_file)
+        _load_cert_chain(context, cert_file, key_file)
     except (OSError, ValueError) as error:
-        if _reason(error) in _PAIR_FAULTS:
-            raise BadCredentials(
-                f"{cert_file}, {key_file}: {_PAIR_FAULTS[_reason(error)]}"
+        if _get_error_reason(error) in _KEY_PAIR_ERRORS:
+            raise TlsConfigError(
+                f"{cert_file}, {key_file}: {_KEY_PAIR_ERRORS[_get_error_reason(error)]}"
             ) from error
-        _load_odd_pair(context, cert_file, key_file)
+        _load_reencoded_key_pair(context, cert_file, key_file)
 
 
-def _load_odd_pair(context: ssl.SSLContext, cert_file: str, key_file: str) -> None:
+def _load_reencoded_key_pair(context: ssl.SSLContext, cert_file: str, key_file: str) -> None:
     """Convert a pair that OpenSSL could not read to a form that it can read."""
-    chain = _blocks(cert_file, "certificate", lambda label: label == "CERTIFICATE")
-    keys = _blocks(key_file, "key", lambda label: label.endswith("PRIVATE KEY"))
-    cert, key = b"".join(block.text for block in chain), keys[0].text
+    chain = _read_pem_blocks(cert_file, "certificate", lambda label: label == "CERTIFICATE")
+    keys = _read_pem_blocks(key_file, "key", lambda label: label.endswith("PRIVATE KEY"))
+    cert, key = b"".join(block.encoded for block in chain), keys[0].encoded
     if max(len(cert), len(key)) > _PIPE_BYTES:
-        raise BadCredentials(f"{cert_file}, {key_file}: each must have at most {_PIPE_BYTES} bytes")
+        raise TlsConfigError(f"{cert_file}, {key_file}: each must have at most {_PIPE_BYTES} bytes")
     try:
-        with _as_file(cert) as cert_path, _as_file(key) as key_path:
-            _load_chain(context, cert_path, key_path)
+        with _expose_as_pipe_path(cert) as cert_path, _expose_as_pipe_path(key) as key_path:
+            _load_cert_chain(context, cert_path, key_path)
     except (OSError, ValueError) as error:
-        _trust_all(
+        _trust_certificates(
             ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), cert_file, chain
         )  # Is one of the certificates malformed?
-        text = _PAIR_FAULTS.get(_reason(error), "tls: failed to parse private key")
-        raise BadCredentials(f"{key_file}: {text}") from error
+        text = _KEY_PAIR_ERRORS.get(_get_error_reason(error), "tls: failed to parse private key")
+        raise TlsConfigError(f"{key_file}: {text}") from error
 
 
-def _load_chain(context: ssl.SSLContext, cert_path: str, key_path: str) -> None:
+def _load_cert_chain(context: ssl.SSLContext, cert_path: str, key_path: str) -> None:
     # With an empty password, OpenSSL fails immediately instead of asking for one on the terminal.
     context.load_cert_chain(cert_path, key_path, password="")
 
 
-def _reason(error: Exception) -> str:
+def _get_error_reason(error: Exception) -> str:
     return getattr(error, "reason", None) or str(error)
 
 
-def _blocks(path: str, kind: str, is_wanted: Callable[[str], bool]) -> list[PemBlock]:
+def _read_pem_blocks(path: str, kind: str, matches_label: Callable[[str], bool]) -> list[PemBlock]:
     """Return the blocks of one kind in a file. Raises BadCredentials if there are none."""
-    pem = read_pem(_read(path))
-    found = [block for block in pem.blocks if is_wanted(block.label)]
-    if pem.is_cut:
-        raise BadCredentials(f"{path}: tls: incomplete PEM data: {pem.fault}")
-    if not found:
-        others = ", ".join(block.label for block in pem.blocks)
-        why = pem.fault or f"it contains only {others}"
-        raise BadCredentials(f"{path}: tls: failed to find {kind} PEM data in {kind} input: {why}")
-    return found
+    pem = parse_pem(_read_file(path))
+    blocks = [block for block in pem.blocks if matches_label(block.label)]
+    if pem.is_truncated:
+        raise TlsConfigError(f"{path}: tls: incomplete PEM data: {pem.error}")
+    if not blocks:
+        labels = ", ".join(block.label for block in pem.blocks)
+        reason = pem.error or f"it contains only {labels}"
+        raise TlsConfigError(
+            f"{path}: tls: failed to find {kind} PEM data in {kind} input: {reason}"
+        )
+    return blocks
 
 
 @contextmanager
-def _as_file(text: bytes) -> Iterator[str]:
+def _expose_as_pipe_path(text: bytes) -> Iterator[str]:
     """Yield a path from which OpenSSL can read this text once. A private key must not be written to
     disk for this. Raises OSError on Windows, where pipes have no such path."""
     if os.name == "nt":
         raise OSError("cannot pass a pipe to OpenSSL")
-    reading, writing = os.pipe()
+    read_fd, write_fd = os.pipe()
     try:
-        with open(writing, "wb") as file:
+        with open(write_fd, "wb") as file:
             file.write(text)
-        yield f"/dev/fd/{reading}"
+        yield f"/dev/fd/{read_fd}"
     finally:
-        os.close(reading)
+        os.close(read_fd)
 
 
-def trust(context: ssl.SSLContext, ca_file: str) -> None:
+def load_trusted_cas(context: ssl.SSLContext, ca_file: str) -> None:
     """Make connections of ``context`` accept certificates that are in this file, or signed by a CA
     in it. Raises BadCredentials."""
-    if _PEM not in _read(ca_file):
-        raise BadCredentials(f"{ca_file}: the file does not contain a certificate in PEM format")
+    if _PEM_MARKER not in _read_file(ca_file):
+        raise TlsConfigError(f"{ca_file}: the file does not contain a certificate in PEM format")
     try:
         context.load_verify_locations(ca_file)
     except OSError:
-        found = _blocks(ca_file, "certificate", lambda label: label == "CERTIFICATE")
-        _trust_all(context, ca_file, found)
+        blocks = _read_pem_blocks(ca_file, "certificate", lambda label: label == "CERTIFICATE")
+        _trust_certificates(context, ca_file, blocks)
 
 
-def _trust_all(context: ssl.SSLContext, path: str, certificates: Iterable[PemBlock]) -> None:
+def _trust_certificates(
+    context: ssl.SSLContext, path: str, certificates: Iterable[PemBlock]
+) -> None:
     for number, certificate in enumerate(certificates, 1):
         try:
             context.load_verify_locations(cadata=certificate.data)
         except (OSError, ValueError) as error:
             text = f"{path}: x509: malformed certificate: number {number} in this file"
-            raise BadCredentials(text) from error
+            raise TlsConfigError(text) from error
 
 
-def read_revoked(path: str) -> frozenset[int]:
+def read_revoked_serials(path: str) -> frozenset[int]:
     """Return the serial numbers in a revocation list in DER format, which etcd requires, or in all
     lists of a PEM file. Raises BadCredentials.
 
@@ -144,22 +148,22 @@ def read_revoked(path: str) -> frozenset[int]:
     """
     from cryptography import x509  # this takes longer to import than most of a member's start
 
-    data = _read(path)
-    lists = [data]
+    data = _read_file(path)
+    crls = [data]
     try:
-        if _PEM in data:
-            lists = [block.data for block in read_pem(data).blocks if block.label == "X509 CRL"]
-            if not lists:
+        if _PEM_MARKER in data:
+            crls = [block.data for block in parse_pem(data).blocks if block.label == "X509 CRL"]
+            if not crls:
                 raise ValueError("the PEM data does not contain a revocation list")
-        parsed = [x509.load_der_x509_crl(listed) for listed in lists]
-        return frozenset(entry.serial_number for listed in parsed for entry in listed)
+        parsed = [x509.load_der_x509_crl(crl) for crl in crls]
+        return frozenset(entry.serial_number for crl in parsed for entry in crl)
     except ValueError as error:
-        raise BadCredentials(f"{path}: x509: malformed crl: {error}") from error
+        raise TlsConfigError(f"{path}: x509: malformed crl: {error}") from error
 
 
-def _read(path: str) -> bytes:
+def _read_file(path: str) -> bytes:
     try:
         with open(path, "rb") as file:
             return file.read()
     except OSError as error:
-        raise BadCredentials(f"open {path}: {(error.strerror or str(error)).lower()}") from error
+        raise TlsConfigError(f"open {path}: {(error.strerror or str(error)).lower()}") from error

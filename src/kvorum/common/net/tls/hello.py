@@ -10,42 +10,46 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-_HANDSHAKE: Final = 22
+_HANDSHAKE_RECORD: Final = 22
 """The type of handshake records."""
-_HEADER: Final = 5
-_MAX_CONTENT: Final = 1 << 14
+_HEADER_BYTES: Final = 5
+_MAX_CONTENT_BYTES: Final = 1 << 14
 """The size of a record's header, and the maximum size of its content."""
-_SESSION: Final = _HEADER + 4 + 2 + 32
+_SESSION_ID_OFFSET: Final = _HEADER_BYTES + 4 + 2 + 32
 """Position of the session id's length: after the record's header, the message's header, the version
 and 32 random bytes."""
-_SERVER_NAME: Final = 0
+_SNI_EXTENSION: Final = 0
 """The number of the server_name extension (RFC 6066, section 3). Five bytes precede the name in
 it."""
 
 
-def is_hello(data: bytes) -> bool:
+def is_client_hello(data: bytes) -> bool:
     """Whether these can be the first bytes from a TLS client."""
-    return data[0] == _HANDSHAKE and int.from_bytes(data[3:_HEADER]) <= _MAX_CONTENT
+    return (
+        data[0] == _HANDSHAKE_RECORD and int.from_bytes(data[3:_HEADER_BYTES]) <= _MAX_CONTENT_BYTES
+    )
 
 
-def is_whole(data: bytes) -> bool:
+def is_record_complete(data: bytes) -> bool:
     """Whether the record is complete."""
-    return len(data) >= _HEADER and len(data) >= _HEADER + int.from_bytes(data[3:_HEADER])
+    return len(data) >= _HEADER_BYTES and len(data) >= _HEADER_BYTES + int.from_bytes(
+        data[3:_HEADER_BYTES]
+    )
 
 
-def server_name(hello: bytes) -> str:
+def parse_server_name(hello: bytes) -> str:
     """Return the name of the server that the client requests; empty if it does not specify one."""
     try:
-        at = _SESSION + 1 + hello[_SESSION]
-        at += 2 + int.from_bytes(hello[at : at + 2])  # cipher suites
-        at += 1 + hello[at] + 2  # compressions, and the size of all extensions
-        while at < len(hello):
-            kind, size = struct.unpack_from("!HH", hello, at)
-            at += 4
-            if kind == _SERVER_NAME:
+        pos = _SESSION_ID_OFFSET + 1 + hello[_SESSION_ID_OFFSET]
+        pos += 2 + int.from_bytes(hello[pos : pos + 2])  # cipher suites
+        pos += 1 + hello[pos] + 2  # compressions, and the size of all extensions
+        while pos < len(hello):
+            extension_type, size = struct.unpack_from("!HH", hello, pos)
+            pos += 4
+            if extension_type == _SNI_EXTENSION:
                 # Read at most 255 bytes of the name, which is the limit for DNS names.
-                return hello[at + 5 : at + min(size, 260)].decode("ascii", "replace")
-            at += size
+                return hello[pos + 5 : pos + min(size, 260)].decode("ascii", "replace")
+            pos += size
     except (IndexError, struct.error):
         pass  # clients can send anything
     return ""

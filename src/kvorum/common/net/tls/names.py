@@ -11,11 +11,11 @@ from collections.abc import Iterable
 from kvorum.common.types import Certificate
 
 
-class WrongAddress(ConnectionAbortedError):
+class AddressMismatchError(ConnectionAbortedError):
     """Raised when a member connects from an address that its certificate is not valid for."""
 
 
-def common_name(certificate: Certificate) -> str:
+def get_common_name(certificate: Certificate) -> str:
     """Return the certificate's common name; empty if there is none. As in Go, the last one counts
     if there are several."""
     names = [
@@ -27,49 +27,51 @@ def common_name(certificate: Certificate) -> str:
     return names[-1] if names else ""
 
 
-def dns_names(certificate: Certificate) -> list[str]:
-    return _alternatives(certificate, "DNS")
+def get_dns_names(certificate: Certificate) -> list[str]:
+    return _get_subject_alt_names(certificate, "DNS")
 
 
-def addresses(certificate: Certificate) -> list[str]:
+def get_ip_addresses(certificate: Certificate) -> list[str]:
     """Return the IP addresses that the certificate is valid for, in canonical form."""
-    return [_address(text) for text in _alternatives(certificate, "IP Address")]
+    return [_normalize_ip(text) for text in _get_subject_alt_names(certificate, "IP Address")]
 
 
-def _alternatives(certificate: Certificate, kind: str) -> list[str]:
+def _get_subject_alt_names(certificate: Certificate, kind: str) -> list[str]:
     return [value for key, value in certificate.get("subjectAltName", ()) if key == kind]
 
 
-def is_for(certificate: Certificate, host: str) -> bool:
+def is_valid_for_host(certificate: Certificate, host: str) -> bool:
     """Whether the certificate is valid for this host name or address. A ``*`` matches exactly one
     label, and only the first: ``*.example.com`` matches ``a.example.com``, but not
     ``a.b.example.com``. As in Go, the common name does not count."""
-    address = _address(host)
+    address = _normalize_ip(host)
     if address:
-        return address in addresses(certificate)
-    wanted = host.lower().removesuffix(".").split(".")
-    return all(wanted) and any(_matches(name, wanted) for name in dns_names(certificate))
+        return address in get_ip_addresses(certificate)
+    labels = host.lower().removesuffix(".").split(".")
+    return all(labels) and any(
+        _matches_dns_pattern(name, labels) for name in get_dns_names(certificate)
+    )
 
 
-def _matches(pattern: str, host: list[str]) -> bool:
+def _matches_dns_pattern(pattern: str, host: list[str]) -> bool:
     labels = pattern.lower().split(".")
     if labels[0] == "*" and len(labels) > 1:
         return labels[1:] == host[1:]
     return labels == host
 
 
-def _address(text: str) -> str:
+def _normalize_ip(text: str) -> str:
     """Return an IP address in canonical form, or an empty text if it is not valid. An IPv4-mapped
     IPv6 address (``::ffff:1.2.3.4``) is the same as the IPv4 address."""
     try:
-        found = ipaddress.ip_address(text.strip("[]").partition("%")[0])
+        address = ipaddress.ip_address(text.strip("[]").partition("%")[0])
     except ValueError:
         return ""
-    mapped = found.ipv4_mapped if isinstance(found, ipaddress.IPv6Address) else None
-    return str(mapped or found)
+    mapped = address.ipv4_mapped if isinstance(address, ipaddress.IPv6Address) else None
+    return str(mapped or address)
 
 
-async def check_address(certificate: Certificate, address: str) -> None:
+async def verify_peer_address(certificate: Certificate, address: str) -> None:
     """Raise WrongAddress unless the certificate is valid for the address: it must contain the
     address, or a host name that has this address. A certificate without addresses and host names is
     valid everywhere.
@@ -77,39 +79,43 @@ async def check_address(certificate: Certificate, address: str) -> None:
     As in etcd, a host name matches if either the forward or the reverse lookup says so. Forward
     lookups come first, because names that the cluster uses resolve quickly.
     """
-    names, known = dns_names(certificate), addresses(certificate)
-    if not (names or known) or _address(address) in known:
+    names, ips = get_dns_names(certificate), get_ip_addresses(certificate)
+    if not (names or ips) or _normalize_ip(address) in ips:
         return
     if not names:
-        raise WrongAddress(f"x509: certificate is valid for {', '.join(known)}, not {address}")
+        raise AddressMismatchError(
+            f"x509: certificate is valid for {', '.join(ips)}, not {address}"
+        )
     # A wildcard cannot be resolved. Only the reverse lookup can match it.
     hosts = [name for name in names if not name.startswith("*.")]
-    if await _is_at(hosts, address) or await _is_named(names, address):
+    if await _matches_forward_dns(hosts, address) or await _matches_reverse_dns(names, address):
         return
-    listed = " ".join(f'"{name}"' for name in names)
-    raise WrongAddress(f'tls: "{address}" does not match any of DNSNames [{listed}]')
+    quoted = " ".join(f'"{name}"' for name in names)
+    raise AddressMismatchError(f'tls: "{address}" does not match any of DNSNames [{quoted}]')
 
 
-async def _is_at(hosts: Iterable[str], address: str) -> bool:
+async def _matches_forward_dns(hosts: Iterable[str], address: str) -> bool:
     loop = asyncio.get_running_loop()
     for host in hosts:
         try:
-            found = await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+            address_infos = await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
         except (OSError, UnicodeError):
             continue
-        if any(_address(str(entry[4][0])) == _address(address) for entry in found):
+        if any(
+            _normalize_ip(str(entry[4][0])) == _normalize_ip(address) for entry in address_infos
+        ):
             return True
     return False
 
 
-async def _is_named(names: list[str], address: str) -> bool:
+async def _matches_reverse_dns(names: list[str], address: str) -> bool:
     try:
         name, aliases, _ = await asyncio.to_thread(socket.gethostbyaddr, address)
     except OSError:
         return False
-    found = [known.removesuffix(".") for known in (name, *aliases)]
+    hostnames = [hostname.removesuffix(".") for hostname in (name, *aliases)]
     return any(
-        known.endswith(wanted[1:]) if wanted.startswith("*.") else known == wanted
-        for known in found
-        for wanted in names
+        hostname.endswith(pattern[1:]) if pattern.startswith("*.") else hostname == pattern
+        for hostname in hostnames
+        for pattern in names
     )

@@ -7,8 +7,8 @@ import base64
 import re
 from typing import Final, NamedTuple
 
-_BEGIN: Final = re.compile(rb"-----BEGIN (.*)-----")
-_END: Final = b"-----END "
+_BEGIN_LINE: Final = re.compile(rb"-----BEGIN (.*)-----")
+_END_MARKER: Final = b"-----END "
 
 
 class PemBlock(NamedTuple):
@@ -19,65 +19,65 @@ class PemBlock(NamedTuple):
     data: bytes
 
     @property
-    def text(self) -> bytes:
+    def encoded(self) -> bytes:
         """The block in a form that every program can read."""
         label = self.label.encode()
         body = base64.encodebytes(self.data)
-        return b"-----BEGIN " + label + b"-----\n" + body + _END + label + b"-----\n"
+        return b"-----BEGIN " + label + b"-----\n" + body + _END_MARKER + label + b"-----\n"
 
 
-class Pem(NamedTuple):
+class PemParseResult(NamedTuple):
     """The blocks of a file, and any errors in the rest of it."""
 
     blocks: list[PemBlock]
-    fault: str
+    error: str
     """Why the first invalid block was skipped, with its line number; empty if all blocks are
     valid."""
-    is_cut: bool
+    is_truncated: bool
     """Whether the last block has no END line, which may mean that the file is half written."""
 
 
-def read_pem(data: bytes) -> Pem:
+def parse_pem(data: bytes) -> PemParseResult:
     """Read all blocks. Like Go, skip text around them, and invalid blocks."""
     blocks = []
-    faults = []
+    errors = []
     label: bytes | None = None
-    begin = 0
+    begin_line = 0
     body: list[bytes] = []
     for number, line in enumerate(data.split(b"\n"), 1):
         line = line.rstrip(b" \t\r")
-        opening = _BEGIN.fullmatch(line)
-        if opening:
+        match = _BEGIN_LINE.fullmatch(line)
+        if match:
             if label is not None:
-                faults.append(_without_end(begin))
-            label, begin, body = opening[1], number, []
+                errors.append(_format_missing_end_error(begin_line))
+            label, begin_line, body = match[1], number, []
         elif b"-----BEGIN " in line:
-            faults.append(
+            errors.append(
                 f"line {number}: -----BEGIN ...----- must be on a separate line, without"
                 " indentation"
             )
-        elif label is not None and line.startswith(_END):
-            found = _decode(body) if line == _END + label + b"-----" else None
-            if found is None:
-                faults.append(f"line {begin}: the block that starts here is damaged")
+        elif label is not None and line.startswith(_END_MARKER):
+            content = _decode_pem_body(body) if line == _END_MARKER + label + b"-----" else None
+            if content is None:
+                errors.append(f"line {begin_line}: the block that starts here is damaged")
             else:
-                blocks.append(PemBlock(label.decode("utf-8", "replace"), found))
+                blocks.append(PemBlock(label.decode("utf-8", "replace"), content))
             label = None
         else:
             body.append(line)
     if label is not None:
-        faults.append(_without_end(begin))
-    return Pem(blocks, next(iter(faults), ""), label is not None)
+        errors.append(_format_missing_end_error(begin_line))
+    return PemParseResult(blocks, next(iter(errors), ""), label is not None)
 
 
-def _without_end(begin: int) -> str:
-    return f"line {begin}: the -----END ...----- line is missing, or not on a separate line"
+def _format_missing_end_error(begin_line: int) -> str:
+    return f"line {begin_line}: the -----END ...----- line is missing, or not on a separate line"
 
 
-def _decode(body: list[bytes]) -> bytes | None:
+def _decode_pem_body(body: list[bytes]) -> bytes | None:
     """Return the content of a block, or None if it is not valid base64. Optional headers come
     first."""
-    start = next((at for at, line in enumerate(body) if b":" not in line), len(body))
+    start = next((index for index, line in enumerate(body) if b":" not in line), len(body))
     try:
         return base64.b64decode(b"".join(b"".join(body[start:]).split()), validate=True)
     except ValueError:

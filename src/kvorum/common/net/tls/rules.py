@@ -10,14 +10,14 @@ DEFAULT_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20:ECDHE+AES:!SHA1:!AESCCM"
 build: Debian's includes suites with SHA-1 and without forward secrecy."""
 
 
-class BadCredentials(ValueError):
+class TlsConfigError(ValueError):
     """Raised when a certificate, key, revocation list or setting cannot be used. The message says
     which one, and why."""
 
 
-class Rules(NamedTuple):
+class TlsConfig(NamedTuple):
     """Which certificate one kind of connection presents, and what it requires of the other side's.
-    This contains only the names of files; `Credentials` reads them."""
+    This contains only the names of files; `TlsCredentials` reads them."""
 
     cert_file: str = ""
     key_file: str = ""
@@ -29,7 +29,7 @@ class Rules(NamedTuple):
     crl_file: str = ""
     """A certificate revocation list."""
 
-    wants_certificate: bool = True
+    verify_peer: bool = True
     """Whether the other side's certificate is required and verified."""
 
     allowed_names: tuple[str, ...] = ()
@@ -53,22 +53,22 @@ class Rules(NamedTuple):
         """Return the settings in the form that etcd logs."""
         return (
             f"cert = {self.cert_file}, key = {self.key_file}, trusted-ca = {self.ca_file}, "
-            f"client-cert-auth = {str(self.wants_certificate).lower()}, crl-file = {self.crl_file}"
+            f"client-cert-auth = {str(self.verify_peer).lower()}, crl-file = {self.crl_file}"
         )
 
     @property
     def files(self) -> tuple[str, ...]:
-        named = (self.cert_file, self.key_file, self.ca_file, self.crl_file)
-        return tuple(filter(None, named))
+        paths = (self.cert_file, self.key_file, self.ca_file, self.crl_file)
+        return tuple(filter(None, paths))
 
 
-VERSIONS: Final = {
+TLS_VERSIONS: Final = {
     "": ssl.TLSVersion.MAXIMUM_SUPPORTED,
     "TLS1.2": ssl.TLSVersion.TLSv1_2,
     "TLS1.3": ssl.TLSVersion.TLSv1_3,
 }
 
-_OF_TLS_1_2: Final = {
+_TLS_1_2_SUITES: Final = {
     "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256": "ECDHE-ECDSA-AES128-GCM-SHA256",
     "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384": "ECDHE-ECDSA-AES256-GCM-SHA384",
     "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256": "ECDHE-RSA-AES128-GCM-SHA256",
@@ -90,14 +90,14 @@ _OF_TLS_1_2: Final = {
     "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305": "ECDHE-RSA-CHACHA20-POLY1305",
     "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305": "ECDHE-ECDSA-CHACHA20-POLY1305",
 }
-_OF_TLS_1_3: Final = (
+_TLS_1_3_SUITES: Final = (
     "TLS_AES_128_GCM_SHA256",
     "TLS_AES_256_GCM_SHA384",
     "TLS_CHACHA20_POLY1305_SHA256",
 )
 """These can be specified, but not disabled, as in Go."""
 
-_BROKEN: Final = (
+_INSECURE_SUITES: Final = (
     "TLS_RSA_WITH_RC4_128_SHA",
     "TLS_RSA_WITH_3DES_EDE_CBC_SHA",
     "TLS_ECDHE_ECDSA_WITH_RC4_128_SHA",
@@ -107,18 +107,18 @@ _BROKEN: Final = (
 """Go still offers these on request. OpenSSL is built without them."""
 
 
-def ciphers(names: tuple[str, ...]) -> str:
+def to_openssl_cipher_list(names: tuple[str, ...]) -> str:
     """Return the TLS 1.2 cipher suites by OpenSSL's names, joined for ``set_ciphers``. TLS 1.3
     suites are left out, because they cannot be chosen.
 
     Raises BadCredentials for unknown and insecure suites.
     """
-    known = []
+    openssl_names = []
     for name in names:
-        if name in _OF_TLS_1_2:
-            known.append(_OF_TLS_1_2[name])
-        elif name in _BROKEN:
-            raise BadCredentials(f'TLS cipher suite "{name}" is insecure and not supported')
-        elif name not in _OF_TLS_1_3:
-            raise BadCredentials(f'unexpected TLS cipher suite "{name}"')
-    return ":".join(known)
+        if name in _TLS_1_2_SUITES:
+            openssl_names.append(_TLS_1_2_SUITES[name])
+        elif name in _INSECURE_SUITES:
+            raise TlsConfigError(f'TLS cipher suite "{name}" is insecure and not supported')
+        elif name not in _TLS_1_3_SUITES:
+            raise TlsConfigError(f'unexpected TLS cipher suite "{name}"')
+    return ":".join(openssl_names)

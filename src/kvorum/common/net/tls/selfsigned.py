@@ -16,16 +16,16 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvorum.common.directories import durable_rename
 from kvorum.common.log import get_logger
-from kvorum.common.net.tls.rules import BadCredentials
+from kvorum.common.net.tls.rules import TlsConfigError
 from kvorum.common.net.urls import is_ip
 
 PEM: Final = serialization.Encoding.PEM
-PURPOSES: Final = x509.ExtendedKeyUsage(
+EXTENDED_KEY_USAGE: Final = x509.ExtendedKeyUsage(
     [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
 )
 """A member presents the same certificate for incoming and outgoing connections to other members, so
 it must be valid for both purposes."""
-_USAGES: Final = (
+_KEY_USAGE_NAMES: Final = (
     "digital_signature",
     "content_commitment",
     "key_encipherment",
@@ -40,11 +40,11 @@ _USAGES: Final = (
 lg = get_logger()
 
 
-KeyPair = tuple[str, str]
+KeyPairPaths = tuple[str, str]
 """The paths of a certificate and its key."""
 
 
-def self_signed(pair: KeyPair, hosts: Iterable[str], years: int) -> None:
+def ensure_self_signed_certificate(pair: KeyPairPaths, hosts: Iterable[str], years: int) -> None:
     """Create a certificate for these names and addresses, valid for ``years``, unless one exists.
     An expired certificate is replaced, which etcd leaves to the operator.
 
@@ -52,74 +52,80 @@ def self_signed(pair: KeyPair, hosts: Iterable[str], years: int) -> None:
     """
     try:
         if not all(map(os.path.exists, pair)):
-            _make(pair, hosts, years)
-        elif _expiry(pair[0]) <= datetime.now(UTC):
+            _generate_cert_and_key_files(pair, hosts, years)
+        elif _read_certificate_expiry(pair[0]) <= datetime.now(UTC):
             lg.warn("replacing the expired self-signed certificate", path=pair[0])
-            _make(pair, hosts, years)
+            _generate_cert_and_key_files(pair, hosts, years)
     except (OSError, OverflowError, ValueError) as error:
-        raise BadCredentials(f"cannot create the certificate {pair[0]}: {error}") from error
+        raise TlsConfigError(f"cannot create the certificate {pair[0]}: {error}") from error
 
 
-def _expiry(path: str) -> datetime:
+def _read_certificate_expiry(path: str) -> datetime:
     with open(path, "rb") as file:
         return x509.load_pem_x509_certificate(file.read()).not_valid_after_utc
 
 
-def _make(pair: KeyPair, hosts: Iterable[str], years: int) -> None:
+def _generate_cert_and_key_files(pair: KeyPairPaths, hosts: Iterable[str], years: int) -> None:
     expiry = datetime.now(UTC) + timedelta(days=365 * years)
     lg.warn("automatically generate certificates", certificate_validity_bound_not_after=str(expiry))
     key = ec.generate_private_key(ec.SECP256R1())
     cert_file, key_file = pair
-    _make_folder(os.path.dirname(cert_file))
+    _make_private_directory(os.path.dirname(cert_file))
     # The key comes first: if this is interrupted, the next start finds no complete pair, and
     # creates both again.
-    _write(key_file, private(key))
-    _write(cert_file, _certificate(key, hosts, expiry).public_bytes(PEM))
+    _write_private_file(key_file, encode_private_key(key))
+    _write_private_file(
+        cert_file, _build_self_signed_certificate(key, hosts, expiry).public_bytes(PEM)
+    )
 
 
-def _certificate(
+def _build_self_signed_certificate(
     key: ec.EllipticCurvePrivateKey, hosts: Iterable[str], expiry: datetime
 ) -> x509.Certificate:
     """Return a certificate that is also a CA, so that clients can be configured to trust it."""
     name = x509.Name([x509.NameAttribute(NameOID.ORGANIZATION_NAME, "etcd")])
     return (
-        unsigned(name, name, key.public_key(), key, begin=datetime.now(UTC), end=expiry)
-        .add_extension(names(hosts), critical=False)
+        create_certificate_builder(
+            name, name, key.public_key(), key, not_before=datetime.now(UTC), not_after=expiry
+        )
+        .add_extension(build_subject_alt_names(hosts), critical=False)
         .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-        .add_extension(usage("digital_signature", "key_cert_sign", "crl_sign"), critical=True)
-        .add_extension(PURPOSES, critical=False)
+        .add_extension(
+            build_key_usage("digital_signature", "key_cert_sign", "crl_sign"), critical=True
+        )
+        .add_extension(EXTENDED_KEY_USAGE, critical=False)
         .sign(key, hashes.SHA256())
     )
 
 
-def _make_folder(path: str) -> None:
+def _make_private_directory(path: str) -> None:
     """Create a directory that only its owner can access, including missing parents. One of them may
     be the data directory, which must not be accessible to others."""
     if path and not os.path.isdir(path):
-        _make_folder(os.path.dirname(path))
+        _make_private_directory(os.path.dirname(path))
         os.mkdir(path, 0o700)
 
 
-def _write(path: str, content: bytes) -> None:
+def _write_private_file(path: str, content: bytes) -> None:
     """Write a file that only its owner can read. The file appears only once it is complete."""
-    half = f"{path}.new"
-    with open(os.open(half, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+    temp_path = f"{path}.new"
+    with open(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
         file.write(content)
-    durable_rename(half, path)
+    durable_rename(temp_path, path)
     lg.info("created certificate file", path=path)
 
 
 # Shared with the certificates of a cluster's own CA
 
 
-def unsigned(
+def create_certificate_builder(
     subject: x509.Name,
     issuer: x509.Name,
     key: ec.EllipticCurvePublicKey,
     signer: ec.EllipticCurvePrivateKey,
     *,
-    begin: datetime,
-    end: datetime,
+    not_before: datetime,
+    not_after: datetime,
 ) -> x509.CertificateBuilder:
     """Return a certificate builder that lacks only the purpose and the signature by ``signer``.
 
@@ -133,25 +139,25 @@ def unsigned(
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(begin)
-        .not_valid_after(end)
+        .not_valid_before(not_before)
+        .not_valid_after(not_after)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
         .add_extension(identifier, critical=False)
     )
 
 
-def usage(*allowed: str) -> x509.KeyUsage:
-    return x509.KeyUsage(**{name: name in allowed for name in _USAGES})
+def build_key_usage(*allowed: str) -> x509.KeyUsage:
+    return x509.KeyUsage(**{name: name in allowed for name in _KEY_USAGE_NAMES})
 
 
-def names(hosts: Iterable[str]) -> x509.SubjectAlternativeName:
+def build_subject_alt_names(hosts: Iterable[str]) -> x509.SubjectAlternativeName:
     return x509.SubjectAlternativeName(
         x509.IPAddress(ipaddress.ip_address(host)) if is_ip(host) else x509.DNSName(host)
         for host in sorted(set(hosts))
     )
 
 
-def private(key: ec.EllipticCurvePrivateKey) -> bytes:
+def encode_private_key(key: ec.EllipticCurvePrivateKey) -> bytes:
     """Return a key in PEM format, without a password."""
-    plain = serialization.NoEncryption()
-    return key.private_bytes(PEM, serialization.PrivateFormat.PKCS8, plain)
+    no_encryption = serialization.NoEncryption()
+    return key.private_bytes(PEM, serialization.PrivateFormat.PKCS8, no_encryption)

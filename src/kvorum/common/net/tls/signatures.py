@@ -18,29 +18,33 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, ExtensionOID
 
 _SAFE_HASHES: Final = (hashes.SHA256, hashes.SHA384, hashes.SHA512, type(None))
 """None is for signature algorithms with a built-in hash, such as Ed25519."""
-_KNOWN: Final = (x509.BasicConstraints, x509.KeyUsage, x509.ExtendedKeyUsage)
+_SUPPORTED_EXTENSIONS: Final = (x509.BasicConstraints, x509.KeyUsage, x509.ExtendedKeyUsage)
 _NETSCAPE_TYPE: Final = x509.ObjectIdentifier("2.16.840.1.113730.1.1")
 
 
-def trusted_until(
-    certificate: bytes, sent: Sequence[bytes], trusted: Sequence[bytes], *, of_client: bool
+def find_trusted_chain_expiry(
+    certificate: bytes,
+    peer_chain: Sequence[bytes],
+    trusted: Sequence[bytes],
+    *,
+    is_client_cert: bool,
 ) -> datetime | None:
     """Return the time until which a CA in ``trusted`` vouches for the certificate, or None if none
     does or if the certificate could sign others.
 
-    ``sent`` contains the intermediate CAs that came with it. All certificates are in DER. Raises
+    ``peer_chain`` contains the intermediate CAs that came with it. All certificates are in DER. Raises
     various errors if one is malformed.
     """
     leaf = x509.load_der_x509_certificate(certificate)
-    if _may_sign_others(leaf):
+    if _can_sign_certificates(leaf):
         return None
-    purpose = ExtendedKeyUsageOID.CLIENT_AUTH if of_client else ExtendedKeyUsageOID.SERVER_AUTH
+    purpose = ExtendedKeyUsageOID.CLIENT_AUTH if is_client_cert else ExtendedKeyUsageOID.SERVER_AUTH
     parse = x509.load_der_x509_certificate
-    chain = _Chain(list(map(parse, trusted)), purpose, datetime.now(UTC))
-    return chain.end(leaf, list(map(parse, sent)), 0)
+    chain = _ChainVerifier(list(map(parse, trusted)), purpose, datetime.now(UTC))
+    return chain.find_chain_expiry(leaf, list(map(parse, peer_chain)), 0)
 
 
-def _may_sign_others(leaf: x509.Certificate) -> bool:
+def _can_sign_certificates(leaf: x509.Certificate) -> bool:
     """Whether OpenSSL could treat this as a CA certificate. Version 1 certificates cannot state
     that they are not."""
     if leaf.version != x509.Version.v3:
@@ -56,7 +60,7 @@ def _may_sign_others(leaf: x509.Certificate) -> bool:
     return False
 
 
-class _Chain:
+class _ChainVerifier:
     """Searches for a trusted CA, from a certificate upwards."""
 
     def __init__(
@@ -66,23 +70,27 @@ class _Chain:
         self._purpose = purpose
         self._now = now
 
-    def end(
-        self, below: x509.Certificate, sent: list[x509.Certificate], intermediates: int
+    def find_chain_expiry(
+        self, certificate: x509.Certificate, peer_chain: list[x509.Certificate], depth: int
     ) -> datetime | None:
-        """Return when the first CA above ``below`` expires, or None if its chain does not lead to a
+        """Return when the first CA above ``certificate`` expires, or None if its chain does not lead to a
         trusted CA."""
         for issuer in self._trusted:
-            if self._may_issue(issuer, intermediates) and _has_signed(issuer, below):
+            if self._is_valid_issuer(issuer, depth) and _has_signed_certificate(
+                issuer, certificate
+            ):
                 return issuer.not_valid_after_utc
-        for issuer in sent:
-            if self._may_issue(issuer, intermediates) and _has_signed(issuer, below):
-                others = [other for other in sent if other is not issuer]
-                end = self.end(issuer, others, intermediates + 1)
-                if end is not None:
-                    return min(end, issuer.not_valid_after_utc)
+        for issuer in peer_chain:
+            if self._is_valid_issuer(issuer, depth) and _has_signed_certificate(
+                issuer, certificate
+            ):
+                others = [other for other in peer_chain if other is not issuer]
+                expiry = self.find_chain_expiry(issuer, others, depth + 1)
+                if expiry is not None:
+                    return min(expiry, issuer.not_valid_after_utc)
         return None
 
-    def _may_issue(self, issuer: x509.Certificate, intermediates: int) -> bool:
+    def _is_valid_issuer(self, issuer: x509.Certificate, depth: int) -> bool:
         """Whether this is a CA that allows this number of intermediates below it."""
         if not issuer.not_valid_before_utc <= self._now <= issuer.not_valid_after_utc:
             return False
@@ -91,7 +99,7 @@ class _Chain:
             value = extension.value
             if isinstance(value, x509.BasicConstraints):
                 limit = value.path_length
-                is_ca = value.ca and (limit is None or intermediates <= limit)
+                is_ca = value.ca and (limit is None or depth <= limit)
             elif isinstance(value, x509.KeyUsage):
                 if not value.key_cert_sign:
                     return False
@@ -103,7 +111,7 @@ class _Chain:
         return is_ca
 
 
-def _has_signed(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
+def _has_signed_certificate(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
     if certificate.issuer != issuer.subject:
         return False
     if not isinstance(certificate.signature_hash_algorithm, _SAFE_HASHES):

@@ -8,23 +8,28 @@ from typing import Final
 
 from google.protobuf.message import Message
 
-from kvorum.common.errors import Code, EtcdError, Report
+from kvorum.common.errors import Code, ErrorReporter, EtcdError
 from kvorum.common.h2.server import HttpRequest, HttpResponse
-from kvorum.common.h2.server.http import Headers, LaterResponse, ResponseWriter
-from kvorum.common.h2.server.local import LocalCall
-from kvorum.common.rounds import client_of
-from kvorum.member.api.gateway.jsonpb import JsonError, to_json, to_text
-from kvorum.member.api.gateway.output import MOST_UNREAD, Output
-from kvorum.member.api.gateway.websocket import NORMAL, accept_key, close_frame, fragments
-from kvorum.member.api.gateway.writing import AT_ONCE, parsed, pieces
-from kvorum.member.api.shares import Shares
+from kvorum.common.h2.server.http import DeferredHttpResponse, Headers, ResponseWriter
+from kvorum.common.h2.server.local import InProcessCall
+from kvorum.common.rounds import identify_client
+from kvorum.member.api.gateway.jsonpb import JsonError, dump_json, message_to_json
+from kvorum.member.api.gateway.output import MAX_BACKLOG_BYTES, ResponseBodyWriter
+from kvorum.member.api.gateway.websocket import (
+    CLOSE_NORMAL,
+    compute_websocket_accept,
+    encode_close_frame,
+    encode_text_frames,
+)
+from kvorum.member.api.gateway.writing import BYTES_PER_STEP, iter_json_chunks, parse_protobuf
+from kvorum.member.api.shares import FairScheduler
 
-_JSON: Final = ("Content-Type", "application/json")
-_FROM_METHOD: Final = ("Grpc-Metadata-Content-Type", "application/grpc")
+_JSON_HEADER: Final = ("Content-Type", "application/json")
+_GRPC_METADATA_HEADER: Final = ("Grpc-Metadata-Content-Type", "application/grpc")
 """With this header, etcd's gateway marks responses that come from a method, and not from the
 gateway itself."""
 
-_STATUS: Final = {
+_HTTP_STATUS_BY_CODE: Final = {
     Code.OK: 200,
     Code.CANCELLED: 499,
     Code.UNKNOWN: 500,
@@ -46,198 +51,218 @@ _STATUS: Final = {
 """The HTTP status for each gRPC status code, as in etcd's gateway."""
 
 
-def error_response(code: int, message: str) -> HttpResponse:
+def make_error_response(code: int, message: str) -> HttpResponse:
     """Return the response for a failed call. Its HTTP status depends on the gRPC status code."""
-    headers: Headers = [_JSON]
+    headers: Headers = [_JSON_HEADER]
     if code == Code.UNAUTHENTICATED:
         # As in etcd's gateway, this header contains the error message.
         headers.append(("WWW-Authenticate", message))
-    body = _error_text(code, message).encode("utf-8", "replace")
-    return HttpResponse(_STATUS[Code(code)], body, headers)
+    body = _format_error_json(code, message).encode("utf-8", "replace")
+    return HttpResponse(_HTTP_STATUS_BY_CODE[Code(code)], body, headers)
 
 
-def _error_text(code: int, message: str) -> str:
-    return to_text({"code": int(code), "message": message})
+def _format_error_json(code: int, message: str) -> str:
+    return dump_json({"code": int(code), "message": message})
 
 
-class OneAnswer(LaterResponse):
+class UnaryResponse(DeferredHttpResponse):
     """The HTTP response to a unary ``call``, which receives the method's response message."""
 
     def __init__(
-        self, kind: type[Message], shares: Shares, request: HttpRequest, report: Report
+        self,
+        message_type: type[Message],
+        scheduler: FairScheduler,
+        request: HttpRequest,
+        report: ErrorReporter,
     ) -> None:
         super().__init__()
         self._request = request
-        self.call: LocalCall | None = None
-        self._kind = kind
-        self._shares = shares
-        self._report = report
+        self.call: InProcessCall | None = None
+        self._message_type = message_type
+        self._scheduler = scheduler
+        self._report_error = report
         self._message = b""
         self._code = 0
-        self._text = ""
+        self._error_message = ""
 
     def send(self, message: bytes) -> int:
         self._message = message
         # A large message may wait here for several turns of the event loop.
-        if len(message) > AT_ONCE:
-            self._request.buffer(len(message))
+        if len(message) > BYTES_PER_STEP:
+            self._request.add_buffered_bytes(len(message))
         return 0
 
     def end(self, code: int, message: str) -> None:
         # Only keep the message here, and create the JSON when it is sent. This may run while the
         # log is being applied, which must not wait for a client's JSON.
-        self._code, self._text = code, message
-        self.settle()
+        self._code, self._error_message = code, message
+        self.mark_ready()
 
-    def _respond(self) -> HttpResponse:
+    def _create_response(self) -> HttpResponse:
         if self._code:
-            return error_response(self._code, self._text)
+            return make_error_response(self._code, self._error_message)
         message, self._message = self._message, b""
-        headers = [_JSON, _FROM_METHOD]
-        if len(message) <= AT_ONCE:
-            return HttpResponse(200, to_json(parsed(self._kind, message)).encode(), headers)
+        headers = [_JSON_HEADER, _GRPC_METADATA_HEADER]
+        if len(message) <= BYTES_PER_STEP:
+            return HttpResponse(
+                200, message_to_json(parse_protobuf(self._message_type, message)).encode(), headers
+            )
         assert self.call is not None
-        self._request.buffer(-len(message))  # from now on, the output counts it
-        output = Output(self._shares, client_of(self.call), self.call.account, self._report)
-        output.put(len(message), map(_encoded, pieces(self._kind, message)))
+        self._request.add_buffered_bytes(-len(message))  # from now on, the output counts it
+        output = ResponseBodyWriter(
+            self._scheduler, identify_client(self.call), self.call.account, self._report_error
+        )
+        output.enqueue(
+            len(message), map(_encode_utf8, iter_json_chunks(self._message_type, message))
+        )
         output.end()
         return HttpResponse(200, output.open, headers)
 
     def cancel(self) -> None:
         if self.call is not None:
-            self.call.reset(0)
+            self.call.on_reset(0)
 
 
-def _encoded(text: str) -> bytes:
+def _encode_utf8(text: str) -> bytes:
     return text.encode("utf-8", "replace")
 
 
-class Lines:
+class JsonLinesSink:
     """Receives the messages of a stream, and writes one line of JSON for each. ``response`` is set
     with the first message, because until then the call may fail, and its error determines the HTTP
     status."""
 
     def __init__(
-        self, kind: type[Message], shares: Shares, request: HttpRequest, report: Report
+        self,
+        message_type: type[Message],
+        scheduler: FairScheduler,
+        request: HttpRequest,
+        report: ErrorReporter,
     ) -> None:
         self.response: asyncio.Future[HttpResponse] = asyncio.get_running_loop().create_future()
-        self.call: LocalCall | None = None
-        self.on_relieved: Callable[[], None] | None = None
-        """Called when ``takes_more`` may have become true."""
-        self._kind = kind
+        self.call: InProcessCall | None = None
+        self.on_drained: Callable[[], None] | None = None
+        """Called when ``is_writable`` may have become true."""
+        self._message_type = message_type
         self._line_end = "\n"
         assert request.account is not None
         # The JSON of a line is complete before any of it is written.
-        self._output = Output(shares, request.peer or self, request.account, report, copies=3)
-        self._output.on_drained = self._relieved
+        self._output = ResponseBodyWriter(
+            scheduler, request.peer or self, request.account, report, memory_factor=3
+        )
+        self._output.on_drained = self._on_output_drained
 
     @property
-    def takes_more(self) -> bool:
+    def is_writable(self) -> bool:
         """Whether the client reads responses as fast as they arrive."""
-        return self._output.backlog <= MOST_UNREAD
+        return self._output.backlog <= MAX_BACKLOG_BYTES
 
     def send(self, message: bytes) -> int:
-        self._respond(200, [_JSON, _FROM_METHOD])
-        texts = pieces(self._kind, message, '{"result":', "}" + self._line_end)
-        self._output.put(len(message), self._encoded(texts))
+        self._start_response(200, [_JSON_HEADER, _GRPC_METADATA_HEADER])
+        chunks = iter_json_chunks(self._message_type, message, '{"result":', "}" + self._line_end)
+        self._output.enqueue(len(message), self._encode_message(chunks))
         return self._output.backlog
 
     def end(self, code: int, message: str) -> None:
         if code:
-            self._respond(_STATUS[Code(code)], [_JSON])
-            self._write(f'{{"error":{_error_text(code, message)}}}')
+            self._start_response(_HTTP_STATUS_BY_CODE[Code(code)], [_JSON_HEADER])
+            self._write_message(f'{{"error":{_format_error_json(code, message)}}}')
         else:
             # As in etcd, an empty response has no content type.
-            self._respond(200, [])
-        self._finish()
+            self._start_response(200, [])
+        self._end_response()
 
-    def break_off(self) -> None:
-        """Close the client's connection (see `Outlet`)."""
+    def abort(self) -> None:
+        """Close the client's connection (see `ResponseSink`)."""
         self._output.abort()
         if not self.response.done():
             self.response.set_exception(RuntimeError("the response could not be created"))
 
-    def _finish(self) -> None:
+    def _end_response(self) -> None:
         self._output.end()
 
-    def _encoded(self, texts: Iterator[str]) -> Iterator[bytes]:
+    def _encode_message(self, chunks: Iterator[str]) -> Iterator[bytes]:
         """Encode one line piece by piece, but return it as a whole. As in etcd, each chunk of the
         body is a complete message, because clients such as etcd3gw parse each chunk by itself."""
         parts = []
-        for text in texts:
-            parts.append(_encoded(text))
+        for text in chunks:
+            parts.append(_encode_utf8(text))
             yield b""
         yield b"".join(parts)
 
-    def _write(self, text: str) -> None:
-        self._output.put(len(text), self._encoded(iter((text + self._line_end,))))
+    def _write_message(self, text: str) -> None:
+        self._output.enqueue(len(text), self._encode_message(iter((text + self._line_end,))))
 
-    def _respond(self, status: int, headers: Headers) -> None:
+    def _start_response(self, status: int, headers: Headers) -> None:
         if not self.response.done():
-            self.response.set_result(HttpResponse(status, self._open, headers))
+            self.response.set_result(HttpResponse(status, self._on_headers_sent, headers))
 
-    def _open(self, answer: ResponseWriter) -> None:
+    def _on_headers_sent(self, writer: ResponseWriter) -> None:
         """Called when the response headers were sent."""
-        self._output.open(answer)
-        answer.on_cancel = self._leave
+        self._output.open(writer)
+        writer.on_cancel = self._on_disconnect
 
-    def _leave(self) -> None:
+    def _on_disconnect(self) -> None:
         """The client has disconnected: cancel the call, and discard pending messages."""
-        self._output.drop()
+        self._output.discard_pending()
         assert self.call is not None, "a response belongs to a call"
-        self.call.reset(0)
+        self.call.on_reset(0)
 
-    def _relieved(self) -> None:
+    def _on_output_drained(self) -> None:
         assert self.call is not None
-        self.call.relieved(self._output.backlog)
-        if self.on_relieved is not None:
-            self.on_relieved()
+        self.call.on_backlog_reduced(self._output.backlog)
+        if self.on_drained is not None:
+            self.on_drained()
 
 
-class SocketLines(Lines):
+class WebSocketSink(JsonLinesSink):
     """Receives the messages of a stream over WebSocket, and sends each as a text message.
     ``source`` provides the bytes that the client sends."""
 
     def __init__(
-        self, kind: type[Message], shares: Shares, request: HttpRequest, report: Report
+        self,
+        message_type: type[Message],
+        scheduler: FairScheduler,
+        request: HttpRequest,
+        report: ErrorReporter,
     ) -> None:
-        super().__init__(kind, shares, request, report)
-        assert request.source is not None, "the connection was handed over"
-        self.source = request.source
+        super().__init__(message_type, scheduler, request, report)
+        assert request.body_stream is not None, "the connection was handed over"
+        self.source = request.body_stream
         self._line_end = ""
         headers = [
             ("Upgrade", "websocket"),
-            ("Sec-WebSocket-Accept", accept_key(request.header("sec-websocket-key"))),
+            ("Sec-WebSocket-Accept", compute_websocket_accept(request.header("sec-websocket-key"))),
         ]
         # A browser that offered subprotocols fails the connection unless the server selects one of
         # them.
         if request.header("sec-websocket-protocol").startswith("Bearer"):
             headers.append(("Sec-WebSocket-Protocol", "Bearer"))
-        self._respond(101, headers)
+        self._start_response(101, headers)
 
     @property
-    def takes_more(self) -> bool:
-        """As for `Lines`, but always false until the opening handshake is complete."""
-        return self._output.answer is not None and self._output.backlog <= MOST_UNREAD
+    def is_writable(self) -> bool:
+        """As for `JsonLinesSink`, but always false until the opening handshake is complete."""
+        return self._output.writer is not None and self._output.backlog <= MAX_BACKLOG_BYTES
 
-    def send_frame(self, data: bytes) -> None:
+    def send_control_frame(self, data: bytes) -> None:
         """Send a control frame. Control frames may be sent between the fragments of a message."""
-        assert self._output.answer is not None, "nothing is read before the handshake"
-        self._output.answer.write(data)
+        assert self._output.writer is not None, "nothing is read before the handshake"
+        self._output.writer.write(data)
 
-    def refuse(self, error: JsonError | EtcdError) -> None:
+    def close_with_error(self, error: JsonError | EtcdError) -> None:
         """Send the client an error about its message, and close the WebSocket."""
-        self._write(_error_text(error.code, str(error)))
-        self._finish()
+        self._write_message(_format_error_json(error.code, str(error)))
+        self._end_response()
 
     def close(self) -> None:
         """End the connection immediately, because the client has closed the WebSocket."""
-        self._output.drop()
+        self._output.discard_pending()
         self._output.end()
 
-    def _finish(self) -> None:
-        self._output.put(0, iter((close_frame(NORMAL),)))
+    def _end_response(self) -> None:
+        self._output.enqueue(0, iter((encode_close_frame(CLOSE_NORMAL),)))
         self._output.end()
 
-    def _encoded(self, texts: Iterator[str]) -> Iterator[bytes]:
-        return fragments(texts)
+    def _encode_message(self, chunks: Iterator[str]) -> Iterator[bytes]:
+        return encode_text_frames(chunks)

@@ -9,152 +9,152 @@ from typing import Final
 from google.protobuf.message import Message
 
 from kvorum.common.errors import EtcdError
-from kvorum.common.h2.server.http import BodySource
-from kvorum.common.h2.server.local import LocalCall
-from kvorum.common.rounds import client_of
-from kvorum.member.api.gateway.answers import Lines, SocketLines
-from kvorum.member.api.gateway.jsonpb import JsonError, TooLarge
-from kvorum.member.api.gateway.reading import Largest, Messages
-from kvorum.member.api.gateway.websocket import SocketReader
-from kvorum.member.api.shares import Shares
+from kvorum.common.h2.server.http import RequestBodyStream
+from kvorum.common.h2.server.local import InProcessCall
+from kvorum.common.rounds import identify_client
+from kvorum.member.api.gateway.answers import JsonLinesSink, WebSocketSink
+from kvorum.member.api.gateway.jsonpb import JsonError, MessageTooLargeError
+from kvorum.member.api.gateway.reading import JsonMessageDecoder, RequestLimits
+from kvorum.member.api.gateway.websocket import WebSocketReader
+from kvorum.member.api.shares import FairScheduler
 
-_AT_ONCE: Final = 16
+_MAX_INLINE_MESSAGES: Final = 16
 """Number of messages to pass on in the same turn in which the body arrived. Most bodies have
 one."""
 
 
-class FirstMessage:
-    """Reads a long text in steps until its first message is complete. ``found`` receives the
+class FirstMessageReader:
+    """Reads a long text in steps until its first message is complete. ``future`` receives the
     message, or the error if the message is invalid."""
 
-    def __init__(self, messages: Messages, loop: asyncio.AbstractEventLoop) -> None:
-        self.found: asyncio.Future[bytes] = loop.create_future()
-        self._messages = messages
+    def __init__(self, decoder: JsonMessageDecoder, loop: asyncio.AbstractEventLoop) -> None:
+        self.future: asyncio.Future[bytes] = loop.create_future()
+        self._decoder = decoder
 
     def step(self) -> bool:
-        if self.found.done():
+        if self.future.done():
             # The client has disconnected.
             return False
-        message = self._messages.next()
+        message = self._decoder.decode_next()
         if message is not None:
-            self.found.set_result(message)
+            self.future.set_result(message)
         # Continue only until the message is complete.
         return message is None
 
     def fail(self, error: Exception) -> None:
-        if not self.found.done():
-            self.found.set_exception(error)
+        if not self.future.done():
+            self.future.set_exception(error)
 
 
-class Feeder:
+class RequestStreamFeeder:
     """Passes the messages of a request body to the call of a stream. It waits while the handler is
     paused, and while the client does not read its responses."""
 
-    def __init__(self, call: LocalCall, outlet: Lines, shares: Shares) -> None:
+    def __init__(self, call: InProcessCall, sink: JsonLinesSink, scheduler: FairScheduler) -> None:
         self._call = call
-        self._outlet = outlet
-        self._shares = shares
-        self._is_busy = False
-        self._messages: Messages | None = None
-        call.on_resumed = outlet.on_relieved = self.go_on
+        self._sink = sink
+        self._scheduler = scheduler
+        self._is_scheduled = False
+        self._decoder: JsonMessageDecoder | None = None
+        call.on_resumed = sink.on_drained = self.resume
 
-    def feed(self, messages: Messages) -> None:
+    def feed(self, decoder: JsonMessageDecoder) -> None:
         """Start passing on the messages of a body. They end at the first text that is not a valid
         message."""
-        self._messages = messages
-        self._is_busy = True
-        for _ in range(_AT_ONCE):
+        self._decoder = decoder
+        self._is_scheduled = True
+        for _ in range(_MAX_INLINE_MESSAGES):
             if not self.step():
                 return
-        self._shares.add(client_of(self._call), self)
+        self._scheduler.add(identify_client(self._call), self)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Continue after a pause, because the handler accepts messages again or the client has read
         responses."""
-        if not self._is_busy and not self._call.done:
-            self._is_busy = True
-            self._shares.add(client_of(self._call), self)
+        if not self._is_scheduled and not self._call.done:
+            self._is_scheduled = True
+            self._scheduler.add(identify_client(self._call), self)
 
     def step(self) -> bool:
         call = self._call
-        ready = not call.done and not call.paused and self._outlet.takes_more
-        self._is_busy = ready and self._advance()
-        return self._is_busy
+        ready = not call.done and not call.paused and self._sink.is_writable
+        self._is_scheduled = ready and self._feed_next()
+        return self._is_scheduled
 
     def fail(self, error: Exception) -> None:
-        self._call.broken(error)
+        self._call.fail_with_internal_error(error)
 
-    def _advance(self) -> bool:
+    def _feed_next(self) -> bool:
         """Pass the next message to the handler, or signal the end of the stream."""
-        messages = self._messages
-        if messages is None:
+        decoder = self._decoder
+        if decoder is None:
             return False
         try:
-            message = messages.next()
+            message = decoder.decode_next()
         except (JsonError, EtcdError) as error:
-            self._refuse(error)
+            self._on_invalid_message(error)
             return False
         if message is not None:
-            self._give(message)
-        elif messages.ended:
-            self._messages = None
-            self._text_ended()
+            self._deliver_message(message)
+        elif decoder.ended:
+            self._decoder = None
+            self._on_text_end()
         return True
 
-    def _give(self, message: bytes) -> None:
+    def _deliver_message(self, message: bytes) -> None:
         self._call.feed_messages((message,), end=False)
 
-    def _refuse(self, error: JsonError | EtcdError) -> None:
+    def _on_invalid_message(self, error: JsonError | EtcdError) -> None:
         """End the stream at a text that is not a valid message. As in etcd, the handler does not
         see an error. Only a message that is too large fails the whole call, as over gRPC."""
-        if isinstance(error, TooLarge):
-            self._messages = None
-            self._call.abandon(error.code, str(error))
+        if isinstance(error, MessageTooLargeError):
+            self._decoder = None
+            self._call.reject_request(error.code, str(error))
         else:
-            self._end()
+            self._end_stream()
 
-    def _text_ended(self) -> None:
-        self._end()
+    def _on_text_end(self) -> None:
+        self._end_stream()
 
-    def _end(self) -> None:
-        self._messages = None
+    def _end_stream(self) -> None:
+        self._decoder = None
         self._call.feed_messages((), end=True)
 
 
-class SocketFeeder(Feeder):
+class WebSocketRequestFeeder(RequestStreamFeeder):
     """Passes the messages of a WebSocket to the call of a stream. Each text message may contain
     several. After the first invalid one, the rest is ignored."""
 
     def __init__(
         self,
-        call: LocalCall,
-        outlet: SocketLines,
-        shares: Shares,
-        kind: type[Message],
+        call: InProcessCall,
+        sink: WebSocketSink,
+        scheduler: FairScheduler,
+        message_type: type[Message],
         *,
-        largest: Largest,
+        limits: RequestLimits,
     ) -> None:
-        super().__init__(call, outlet, shares)
-        self._socket = outlet
-        self._source: BodySource = outlet.source
-        self._kind = kind
-        self._largest = largest
-        self._reader = SocketReader(largest.text)
-        self._is_deaf = False
-        self._source.on_ready = self.go_on
+        super().__init__(call, sink, scheduler)
+        self._socket = sink
+        self._source: RequestBodyStream = sink.source
+        self._message_type = message_type
+        self._limits = limits
+        self._reader = WebSocketReader(limits.json_bytes)
+        self._ignores_messages = False
+        self._source.on_ready = self.resume
 
     def step(self) -> bool:
-        more = super().step()
-        self._source.kept = self._reader.held
-        if self._messages is not None:
-            self._source.kept += self._messages.memory
-        return more
+        has_more = super().step()
+        self._source.unprocessed_bytes = self._reader.buffered_bytes
+        if self._decoder is not None:
+            self._source.unprocessed_bytes += self._decoder.memory_bytes
+        return has_more
 
-    def _advance(self) -> bool:
+    def _feed_next(self) -> bool:
         """Do one step: continue with the current text, or else read the next frame, or else read
         the bytes that have arrived."""
-        if self._messages is not None:
-            super()._advance()
+        if self._decoder is not None:
+            super()._feed_next()
             # Continue even after an invalid text, because the client's ping and close frames still
             # need a response.
             return True
@@ -164,37 +164,37 @@ class SocketFeeder(Feeder):
             reader.feed(data)
             return bool(data)
         if reader.reply:
-            self._socket.send_frame(reader.reply)
+            self._socket.send_control_frame(reader.reply)
         if reader.closed:
-            self._call.reset(0)
+            self._call.on_reset(0)
             self._socket.close()
-        elif reader.message is not None and not self._is_deaf:
-            self._begin(reader.message)
+        elif reader.message is not None and not self._ignores_messages:
+            self._start_decoding(reader.message)
         return not reader.closed
 
-    def _begin(self, text: bytes) -> None:
+    def _start_decoding(self, text: bytes) -> None:
         try:
-            self._messages = Messages(self._kind, text, self._largest)
+            self._decoder = JsonMessageDecoder(self._message_type, text, self._limits)
         except JsonError as error:
-            self._refuse(error)
+            self._on_invalid_message(error)
 
-    def _text_ended(self) -> None:
+    def _on_text_end(self) -> None:
         """Do nothing, because more messages may follow on a WebSocket."""
 
-    def _end(self) -> None:
-        self._is_deaf = True
-        super()._end()
+    def _end_stream(self) -> None:
+        self._ignores_messages = True
+        super()._end_stream()
 
 
-class FirstFeeder(SocketFeeder):
+class SingleRequestFeeder(WebSocketRequestFeeder):
     """For methods that take one request and return a stream: the first message is the request, and
     all later ones are ignored."""
 
-    def _give(self, message: bytes) -> None:
-        self._is_deaf, self._messages = True, None
+    def _deliver_message(self, message: bytes) -> None:
+        self._ignores_messages, self._decoder = True, None
         self._call.feed_messages((message,), end=True)
 
-    def _refuse(self, error: JsonError | EtcdError) -> None:
-        self._is_deaf, self._messages = True, None
-        self._call.reset(0)
-        self._socket.refuse(error)
+    def _on_invalid_message(self, error: JsonError | EtcdError) -> None:
+        self._ignores_messages, self._decoder = True, None
+        self._call.on_reset(0)
+        self._socket.close_with_error(error)

@@ -10,298 +10,335 @@ from functools import partial
 from typing import Final
 from urllib.parse import unquote
 
-from kvorum.common.errors import Code, EtcdError, MemoryBudgetExhausted, Report
-from kvorum.common.h2.core.frames import StreamFault
-from kvorum.common.h2.core.status import TIME_UNITS, decode_binary
-from kvorum.common.h2.server import HttpRequest, HttpResponse, Method
-from kvorum.common.h2.server.heads import RequestHead, build_head
+from kvorum.common.errors import Code, ErrorReporter, EtcdError, MemoryBudgetExhausted
+from kvorum.common.h2.core.frames import Http2StreamError
+from kvorum.common.h2.core.status import TIME_UNITS, decode_binary_metadata
+from kvorum.common.h2.server import GrpcMethod, HttpRequest, HttpResponse
+from kvorum.common.h2.server.heads import RequestHeaders, parse_request_headers
 from kvorum.common.h2.server.http import HttpResult, text_response
-from kvorum.common.h2.server.local import LocalCall, Traffic
-from kvorum.common.h2.server.paths import redirected
-from kvorum.common.net.tls.names import common_name
-from kvorum.member.api.gateway.answers import Lines, OneAnswer, SocketLines, error_response
-from kvorum.member.api.gateway.feeding import Feeder, FirstFeeder, FirstMessage, SocketFeeder
-from kvorum.member.api.gateway.jsonpb import JsonError, TooLarge
-from kvorum.member.api.gateway.lazy import PREFIX
-from kvorum.member.api.gateway.reading import Largest, Messages, memory_for
-from kvorum.member.api.methods import METHODS, MethodKind, Rpc, current_path
-from kvorum.member.api.origins import Origins, OwnPages
-from kvorum.member.api.shares import Shares
-from kvorum.member.api.sizes import largest_json
-from kvorum.member.server.kv.refusals import most_steps
+from kvorum.common.h2.server.local import InProcessCall, MessageByteCounter
+from kvorum.common.h2.server.paths import redirect_to_clean_path
+from kvorum.common.net.tls.names import get_common_name
+from kvorum.member.api.gateway.answers import (
+    JsonLinesSink,
+    UnaryResponse,
+    WebSocketSink,
+    make_error_response,
+)
+from kvorum.member.api.gateway.feeding import (
+    FirstMessageReader,
+    RequestStreamFeeder,
+    SingleRequestFeeder,
+    WebSocketRequestFeeder,
+)
+from kvorum.member.api.gateway.jsonpb import JsonError, MessageTooLargeError
+from kvorum.member.api.gateway.lazy import GATEWAY_PREFIX
+from kvorum.member.api.gateway.reading import (
+    JsonMessageDecoder,
+    RequestLimits,
+    estimate_decode_memory,
+)
+from kvorum.member.api.methods import METHODS, MethodSpec, StreamingKind, rewrite_v3beta_path
+from kvorum.member.api.origins import CookieOriginPolicy, SameOriginChecker
+from kvorum.member.api.shares import FairScheduler
+from kvorum.member.api.sizes import get_max_json_bytes
+from kvorum.member.server.kv.refusals import get_max_txn_steps
 from kvorum.member.server.server import Server
 
-METADATA: Final = "grpc-metadata-"
+METADATA_PREFIX: Final = "grpc-metadata-"
 """Headers with this prefix are passed to the method without the prefix: ``Grpc-Metadata-Token``
 becomes ``token``."""
-MAX_HEADS: Final = 1024
+MAX_CACHED_HEADERS: Final = 1024
 """Maximum number of call headers to cache. Clients send the same ones repeatedly."""
 
-_HEAD: Final = [(b":method", b"POST"), (b":scheme", b"http")]
-_TYPE: Final = (b"content-type", b"application/grpc")
-_OWN: Final = frozenset(("", "connection", "content-length", "content-type", "te", "user-agent"))
+_PSEUDO_HEADERS: Final = [(b":method", b"POST"), (b":scheme", b"http")]
+_GRPC_CONTENT_TYPE: Final = (b"content-type", b"application/grpc")
+_RESERVED_HEADERS: Final = frozenset(
+    ("", "connection", "content-length", "content-type", "te", "user-agent")
+)
 """Headers that are not passed on, because gRPC uses them itself. The same applies to those that
 start with ``grpc-``."""
-_NO_BASE64: Final = re.compile("[^A-Za-z0-9+/]")
-_NAMELESS: Final = (
+_NON_BASE64_PATTERN: Final = re.compile("[^A-Za-z0-9+/]")
+_COMMON_NAME_ERROR: Final = (
     "CommonName of client sending a request against gateway will be ignored "
     "and not used as expected"
 )
-_TIME_LIMIT: Final = re.compile(r"([+-]?[0-9]{1,19})([HMSmun])")
-_INSTANT: Final = 1e-6
+_TIMEOUT_PATTERN: Final = re.compile(r"([+-]?[0-9]{1,19})([HMSmun])")
+_MIN_TIMEOUT_SECONDS: Final = 1e-6
 """A timeout shorter than this, in seconds, expires before the call can start."""
 
 
-class _BadHeader(Exception):
+class _InvalidHeaderError(Exception):
     """Raised when a header for gRPC is malformed. The message says which one."""
 
 
-class Gateway:
+class JsonGateway:
     """Serves requests below ``/v3/``, using the same ``methods`` as gRPC, so that the checks of
-    `Interceptors` also apply here. ``report`` receives exceptions that were not caused by a
+    `InterceptorChain` also apply here. ``report`` receives exceptions that were not caused by a
     client."""
 
-    def __init__(self, server: Server, methods: Mapping[str, Method], report: Report) -> None:
+    def __init__(
+        self, server: Server, methods: Mapping[str, GrpcMethod], report: ErrorReporter
+    ) -> None:
         self._auth = server.state.auth
-        self._by_certificate = server.config.client_cert_auth
+        self._client_cert_auth = server.config.client_cert_auth
         config = server.config
-        self._largest = Largest(
-            config.max_message_bytes, largest_json(config), most_steps(config.max_txn_ops)
+        self._limits = RequestLimits(
+            config.max_message_bytes,
+            get_max_json_bytes(config),
+            get_max_txn_steps(config.max_txn_ops),
         )
         self._loop = server.loop
-        self._shares = Shares(server.loop)
-        self._origins = Origins(OwnPages(config), config.cors)
+        self._scheduler = FairScheduler(server.loop)
+        self._cookie_policy = CookieOriginPolicy(SameOriginChecker(config), config.cors)
         self._methods = methods
-        self._traffic = Traffic(report)
-        self._heads: dict[tuple[tuple[bytes, bytes], ...], RequestHead] = {}
-        self._routes = {path: rpc for rpc in METHODS.values() for path in rpc.gateway}
+        self._traffic = MessageByteCounter(report)
+        self._header_cache: dict[tuple[tuple[bytes, bytes], ...], RequestHeaders] = {}
+        self._routes = {path: rpc for rpc in METHODS.values() for path in rpc.gateway_paths}
 
-    def message_bytes(self) -> tuple[int, int]:
+    def get_traffic_bytes(self) -> tuple[int, int]:
         """Return the bytes of messages received and sent, counted as for gRPC."""
         return self._traffic.received, self._traffic.sent
 
-    def takes_upgrade(self, request: HttpRequest) -> bool:
+    def accepts_upgrade(self, request: HttpRequest) -> bool:
         """Whether this is a WebSocket handshake for a stream."""
-        path = current_path(request.path)
+        path = rewrite_v3beta_path(request.path)
         rpc = self._routes.get(unquote(path))
         return (
             rpc is not None
-            and rpc.kind is not MethodKind.UNARY
+            and rpc.kind is not StreamingKind.UNARY
             and request.method == "GET"
             and request.header("upgrade").lower() == "websocket"
             and bool(request.header("sec-websocket-key"))
         )
 
     def handle(self, request: HttpRequest) -> HttpResult:
-        """Handle a request whose path starts with `PREFIX`."""
+        """Handle a request whose path starts with `GATEWAY_PREFIX`."""
         rpc = self._routes.get(request.path)
         if rpc is None:
-            moved = redirected(request, (PREFIX,))
-            if moved is not None:
-                return moved
+            redirect = redirect_to_clean_path(request, (GATEWAY_PREFIX,))
+            if redirect is not None:
+                return redirect
             # Tried last, because almost all clients send paths without escapes.
             rpc = self._routes.get(unquote(request.path))
         # As in etcd, this check comes before the response for an unknown path.
-        if self._has_name(request):
-            return text_response(400, _NAMELESS)
+        if self._has_cert_common_name(request):
+            return text_response(400, _COMMON_NAME_ERROR)
         if rpc is None:
-            return error_response(Code.NOT_FOUND, "Not Found")
+            return make_error_response(Code.NOT_FOUND, "Not Found")
         # A request with a source is a WebSocket handshake, which always uses GET.
-        if request.method != "POST" and request.source is None:
-            return error_response(Code.UNIMPLEMENTED, "Method Not Allowed")
+        if request.method != "POST" and request.body_stream is None:
+            return make_error_response(Code.UNIMPLEMENTED, "Method Not Allowed")
         try:
-            head = self._head(rpc, request)
-            timeout = _timeout(request)
-        except _BadHeader as error:
-            return error_response(Code.INVALID_ARGUMENT, str(error))
+            headers = self._get_grpc_headers(rpc, request)
+            timeout = _parse_grpc_timeout(request)
+        except _InvalidHeaderError as error:
+            return make_error_response(Code.INVALID_ARGUMENT, str(error))
         # Set the timeout only now, because headers are cached for calls with any timeout.
         if timeout:
-            head = head.with_timeout(timeout)
-        if request.source is not None:
-            return self._answer_socket(rpc, head, request)
-        if rpc.kind is MethodKind.UNARY:
-            return self._answer_one(rpc, head, request)
-        return self._answer_stream(rpc, head, request)
+            headers = headers.with_timeout(timeout)
+        if request.body_stream is not None:
+            return self._handle_websocket(rpc, headers, request)
+        if rpc.kind is StreamingKind.UNARY:
+            return self._handle_unary(rpc, headers, request)
+        return self._handle_stream(rpc, headers, request)
 
-    def _has_name(self, request: HttpRequest) -> bool:
+    def _has_cert_common_name(self, request: HttpRequest) -> bool:
         """Whether the client has a certificate with a CommonName, which would log it in as this
         user over gRPC. The gateway cannot do this, and must not let the client think that it
         does."""
         certificate = request.certificate
         return bool(
-            self._by_certificate
+            self._client_cert_auth
             and self._auth.enabled
             and certificate is not None
-            and common_name(certificate)
+            and get_common_name(certificate)
         )
 
-    def refuse_size(self, request: HttpRequest) -> HttpResponse:
+    def reject_oversized_body(self, request: HttpRequest) -> HttpResponse:
         """Return the response to a request whose body is too large for any allowed message."""
-        return _refusal(TooLarge(request.too_large, self._largest.size))
+        return _error_to_response(
+            MessageTooLargeError(request.oversized_body_bytes, self._limits.message_bytes)
+        )
 
     # The call
 
-    def _head(self, rpc: Rpc, request: HttpRequest) -> RequestHead:
+    def _get_grpc_headers(self, rpc: MethodSpec, request: HttpRequest) -> RequestHeaders:
         """Return the headers of the gRPC call for this request."""
-        token = "" if request.source is None else self._origins.token(request)
-        fields = (*_HEAD, (b":path", rpc.path.encode()), _TYPE, *_metadata(request, token))
-        head = self._heads.get(fields)
-        if head is None:
+        token = "" if request.body_stream is None else self._cookie_policy.get_cookie_token(request)
+        fields = (
+            *_PSEUDO_HEADERS,
+            (b":path", rpc.path.encode()),
+            _GRPC_CONTENT_TYPE,
+            *_extract_metadata(request, token),
+        )
+        headers = self._header_cache.get(fields)
+        if headers is None:
             try:
-                head = build_head(1, list(fields), self._methods, http=False)
-            except StreamFault as error:
-                raise _BadHeader(f"invalid metadata: {error}") from None
-            if head.refusal is not None:
-                raise _BadHeader(head.refusal.message)
-            if len(self._heads) >= MAX_HEADS:
-                self._heads.clear()
-            self._heads[fields] = head
-        return head
+                headers = parse_request_headers(1, list(fields), self._methods, serves_http=False)
+            except Http2StreamError as error:
+                raise _InvalidHeaderError(f"invalid metadata: {error}") from None
+            if headers.rejection is not None:
+                raise _InvalidHeaderError(headers.rejection.message)
+            if len(self._header_cache) >= MAX_CACHED_HEADERS:
+                self._header_cache.clear()
+            self._header_cache[fields] = headers
+        return headers
 
-    def _messages(self, rpc: Rpc, request: HttpRequest) -> Messages:
+    def _make_request_decoder(self, rpc: MethodSpec, request: HttpRequest) -> JsonMessageDecoder:
         """Raises JsonError, MemoryBudgetExhausted."""
-        size, account = memory_for(request.body), request.account
+        size, account = estimate_decode_memory(request.body), request.account
         if size and account is not None:
-            if not account.has_room(size):
+            if not account.can_buffer(size):
                 account.budget.refused += 1
                 raise MemoryBudgetExhausted
-            request.buffer(size)
-        return Messages(rpc.request, request.body, self._largest)
+            request.add_buffered_bytes(size)
+        return JsonMessageDecoder(rpc.request, request.body, self._limits)
 
-    def _answer_one(self, rpc: Rpc, head: RequestHead, request: HttpRequest) -> HttpResult:
+    def _handle_unary(
+        self, rpc: MethodSpec, headers: RequestHeaders, request: HttpRequest
+    ) -> HttpResult:
         """Handle a unary method. The request is the first JSON value in the body. An empty body
         means an empty message."""
         try:
-            messages = self._messages(rpc, request)
-            message = messages.next()
+            decoder = self._make_request_decoder(rpc, request)
+            message = decoder.decode_next()
         except (EtcdError, JsonError) as error:
-            return _refusal(error)
-        if message is None and not messages.ended:
-            return self._answer_slowly(rpc, head, request, messages)
-        return self._run(rpc, head, request, message or b"")
+            return _error_to_response(error)
+        if message is None and not decoder.ended:
+            return self._handle_large_unary(rpc, headers, request, decoder)
+        return self._start_unary_call(rpc, headers, request, message or b"")
 
-    async def _answer_slowly(
-        self, rpc: Rpc, head: RequestHead, request: HttpRequest, messages: Messages
+    async def _handle_large_unary(
+        self,
+        rpc: MethodSpec,
+        headers: RequestHeaders,
+        request: HttpRequest,
+        decoder: JsonMessageDecoder,
     ) -> HttpResponse:
         """Handle a unary method whose request is so long that it is read in steps."""
         try:
-            message = await self._first(request, messages)
+            message = await self._read_first_message(request, decoder)
         except (EtcdError, JsonError) as error:
-            return _refusal(error)
-        result = self._run(rpc, head, request, message)
+            return _error_to_response(error)
+        result = self._start_unary_call(rpc, headers, request, message)
         if isinstance(result, HttpResponse):
             return result
-        if not result.settled:
-            settled = self._loop.create_future()
-            result.on_settled = partial(_release, settled)
+        if not result.is_ready:
+            done = self._loop.create_future()
+            result.on_ready = partial(_resolve_future, done)
             try:
-                await settled
+                await done
             except asyncio.CancelledError:
                 result.cancel()
                 raise
-        return result.make()
+        return result.build()
 
-    async def _first(self, request: HttpRequest, messages: Messages) -> bytes:
+    async def _read_first_message(self, request: HttpRequest, decoder: JsonMessageDecoder) -> bytes:
         """Return the first message of a body. A long one is read within the client's share of the
         event loop's time."""
-        message = messages.next()
-        if message is None and not messages.ended:
-            reading = FirstMessage(messages, self._loop)
+        message = decoder.decode_next()
+        if message is None and not decoder.ended:
+            reader = FirstMessageReader(decoder, self._loop)
             # Clients on a Unix socket have no address, so each of their requests counts as a
             # separate client.
-            self._shares.add(request.peer or reading, reading)
-            message = await reading.found
+            self._scheduler.add(request.peer or reader, reader)
+            message = await reader.future
         return message or b""
 
-    def _run(
-        self, rpc: Rpc, head: RequestHead, request: HttpRequest, message: bytes
-    ) -> HttpResponse | OneAnswer:
-        outlet = OneAnswer(rpc.response, self._shares, request, self._traffic.report)
-        call = outlet.call = LocalCall(outlet, head, self._traffic, request)
-        if head.timeout and head.timeout < _INSTANT:
+    def _start_unary_call(
+        self, rpc: MethodSpec, headers: RequestHeaders, request: HttpRequest, message: bytes
+    ) -> HttpResponse | UnaryResponse:
+        sink = UnaryResponse(rpc.response, self._scheduler, request, self._traffic.report)
+        call = sink.call = InProcessCall(sink, headers, self._traffic, request)
+        if headers.timeout and headers.timeout < _MIN_TIMEOUT_SECONDS:
             call.expire()
-            return outlet
-        if head.timeout:
-            call.stop_timer = self._loop.call_later(head.timeout, call.expire).cancel
-        request.on_left = call.leave
+            return sink
+        if headers.timeout:
+            call.stop_timer = self._loop.call_later(headers.timeout, call.expire).cancel
+        request.on_half_close = call.cancel_on_disconnect
         # Run the call even if the client seems to have disconnected: it may have closed only its
-        # sending side, and still read (see `HttpRequest.left`).
-        call.run(message)
-        # The client may have disconnected while its request was read, before ``on_left`` was set.
-        if request.left:
-            call.leave()
-        return outlet
+        # sending side, and still read (see `HttpRequest.half_closed`).
+        call.run_unary(message)
+        # The client may have disconnected while its request was read, before ``on_half_close`` was set.
+        if request.half_closed:
+            call.cancel_on_disconnect()
+        return sink
 
-    async def _answer_stream(
-        self, rpc: Rpc, head: RequestHead, request: HttpRequest
+    async def _handle_stream(
+        self, rpc: MethodSpec, headers: RequestHeaders, request: HttpRequest
     ) -> HttpResponse:
         """Handle a method that returns a stream. If it also takes a stream, all JSON values in the
         body are passed on, up to the first one that is not a valid message."""
-        outlet = Lines(rpc.response, self._shares, request, self._traffic.report)
+        sink = JsonLinesSink(rpc.response, self._scheduler, request, self._traffic.report)
         try:
-            messages = self._messages(rpc, request)
-            is_one = rpc.kind is MethodKind.SERVER_STREAM
-            only = await self._first(request, messages) if is_one else b""
+            decoder = self._make_request_decoder(rpc, request)
+            is_single_request = rpc.kind is StreamingKind.SERVER_STREAM
+            message = await self._read_first_message(request, decoder) if is_single_request else b""
         except (EtcdError, JsonError) as error:
-            return _refusal(error)
+            return _error_to_response(error)
 
-        def begin(call: LocalCall) -> None:
-            if is_one:
-                call.feed_messages((only,), end=True)
+        def feed_requests(call: InProcessCall) -> None:
+            if is_single_request:
+                call.feed_messages((message,), end=True)
             else:
-                Feeder(call, outlet, self._shares).feed(messages)
+                RequestStreamFeeder(call, sink, self._scheduler).feed(decoder)
 
-        return await self._call(head, request, outlet, begin)
+        return await self._start_stream_call(headers, request, sink, feed_requests)
 
-    async def _answer_socket(
-        self, rpc: Rpc, head: RequestHead, request: HttpRequest
+    async def _handle_websocket(
+        self, rpc: MethodSpec, headers: RequestHeaders, request: HttpRequest
     ) -> HttpResponse:
-        outlet = SocketLines(rpc.response, self._shares, request, self._traffic.report)
-        feeder = FirstFeeder if rpc.kind is MethodKind.SERVER_STREAM else SocketFeeder
+        sink = WebSocketSink(rpc.response, self._scheduler, request, self._traffic.report)
+        feeder_type = (
+            SingleRequestFeeder
+            if rpc.kind is StreamingKind.SERVER_STREAM
+            else WebSocketRequestFeeder
+        )
 
-        def begin(call: LocalCall) -> None:
-            feeder(call, outlet, self._shares, rpc.request, largest=self._largest)
+        def feed_requests(call: InProcessCall) -> None:
+            feeder_type(call, sink, self._scheduler, rpc.request, limits=self._limits)
 
-        return await self._call(head, request, outlet, begin)
+        return await self._start_stream_call(headers, request, sink, feed_requests)
 
-    async def _call(
+    async def _start_stream_call(
         self,
-        head: RequestHead,
+        headers: RequestHeaders,
         request: HttpRequest,
-        outlet: Lines,
-        begin: Callable[[LocalCall], None],
+        sink: JsonLinesSink,
+        feed_requests: Callable[[InProcessCall], None],
     ) -> HttpResponse:
-        """Start the call of a stream, and return its response. ``begin`` passes the messages to the
+        """Start the call of a stream, and return its response. ``feed_requests`` passes the messages to the
         call. The call is cancelled if the client disconnects."""
-        call = outlet.call = LocalCall(outlet, head, self._traffic, request)
-        if head.timeout and head.timeout < _INSTANT:
+        call = sink.call = InProcessCall(sink, headers, self._traffic, request)
+        if headers.timeout and headers.timeout < _MIN_TIMEOUT_SECONDS:
             call.expire()
-            return await outlet.response
-        if head.timeout:
-            call.stop_timer = self._loop.call_later(head.timeout, call.expire).cancel
-        request.on_left = call.leave
+            return await sink.response
+        if headers.timeout:
+            call.stop_timer = self._loop.call_later(headers.timeout, call.expire).cancel
+        request.on_half_close = call.cancel_on_disconnect
         try:
-            call.open()
-            begin(call)
-            if request.left:
-                call.leave()
-            return await outlet.response
+            call.open_stream()
+            feed_requests(call)
+            if request.half_closed:
+                call.cancel_on_disconnect()
+            return await sink.response
         except asyncio.CancelledError:
-            call.reset(0)
+            call.on_reset(0)
             raise
 
 
-def _metadata(request: HttpRequest, token: str) -> list[tuple[bytes, bytes]]:
+def _extract_metadata(request: HttpRequest, token: str) -> list[tuple[bytes, bytes]]:
     """Return the headers to pass to the method as metadata. A ``token`` from a cookie comes first,
     so that it takes precedence over tokens in headers."""
     fields = [(b"authorization", b"Bearer " + token.encode("latin-1"))] if token else []
     for name, value in request.headers:
-        if name.startswith(METADATA):
-            name = name.removeprefix(METADATA)
-            if name in _OWN or name.startswith("grpc-"):
+        if name.startswith(METADATA_PREFIX):
+            name = name.removeprefix(METADATA_PREFIX)
+            if name in _RESERVED_HEADERS or name.startswith("grpc-"):
                 continue
             if name.endswith("-bin"):
-                _check_binary(name, value)
+                _check_binary_header(name, value)
         elif name == "sec-websocket-protocol" and value.startswith("Bearer,"):
             # This is the only header that scripts in a browser can set for a WebSocket.
             name, value = "authorization", "Bearer " + value.removeprefix("Bearer,").strip()
@@ -311,35 +348,35 @@ def _metadata(request: HttpRequest, token: str) -> list[tuple[bytes, bytes]]:
     return fields
 
 
-def _check_binary(name: str, value: str) -> None:
+def _check_binary_header(name: str, value: str) -> None:
     try:
-        decode_binary(value.encode("latin-1"))
+        decode_binary_metadata(value.encode("latin-1"))
     except ValueError:
-        wrong = _NO_BASE64.search(value)
-        place = wrong.start() if wrong else len(value)
-        header = (METADATA + name).title()
-        text = f"invalid binary header {header}: illegal base64 data at input byte {place}"
-        raise _BadHeader(text) from None
+        match = _NON_BASE64_PATTERN.search(value)
+        offset = match.start() if match else len(value)
+        header = (METADATA_PREFIX + name).title()
+        text = f"invalid binary header {header}: illegal base64 data at input byte {offset}"
+        raise _InvalidHeaderError(text) from None
 
 
-def _refusal(error: EtcdError | JsonError) -> HttpResponse:
+def _error_to_response(error: EtcdError | JsonError) -> HttpResponse:
     """Return the response to a message that is invalid or too large."""
-    return error_response(error.code, str(error))
+    return make_error_response(error.code, str(error))
 
 
-def _timeout(request: HttpRequest) -> float:
+def _parse_grpc_timeout(request: HttpRequest) -> float:
     """Return the client's timeout in seconds, or 0 if there is none. Unlike gRPC itself, etcd's
     gateway accepts any integer. A negative timeout has already expired."""
     text = request.header("grpc-timeout")
     if not text:
         return 0.0
-    found = _TIME_LIMIT.fullmatch(text)
-    if found is None:
-        raise _BadHeader(f"invalid grpc-timeout: {text}")
-    seconds = int(found[1]) * TIME_UNITS[found[2].encode()]
-    return seconds if seconds >= 0 else _INSTANT / 2
+    match = _TIMEOUT_PATTERN.fullmatch(text)
+    if match is None:
+        raise _InvalidHeaderError(f"invalid grpc-timeout: {text}")
+    seconds = int(match[1]) * TIME_UNITS[match[2].encode()]
+    return seconds if seconds >= 0 else _MIN_TIMEOUT_SECONDS / 2
 
 
-def _release(waiting: asyncio.Future[None]) -> None:
-    if not waiting.done():
-        waiting.set_result(None)
+def _resolve_future(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)

@@ -23,32 +23,32 @@ from google.protobuf.message import Message
 from kvorum.common import errors
 from kvorum.common.errors import Code
 
-_NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?", re.ASCII)
-_WHOLE: Final = re.compile(
+_NUMBER_PATTERN: Final = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?", re.ASCII)
+_PAIRED_SURROGATES_PATTERN: Final = re.compile(
     r"(?:[^\\]++|\\[^u]|\\u(?![dD][89a-fA-F])|\\u[dD][89abAB]..\\u[dD][c-fC-F])*+"
 )
 """Matches JSON unless it contains an escape for an unpaired surrogate, which is one half of a
 character in UTF-16."""
-_HALF: Final = re.compile(r"[\ud800-\udfff]")
-_SPACE: Final = re.compile(r"[ \t\r\n]*")
-_RANGES: Final = {
+_SURROGATE_PATTERN: Final = re.compile(r"[\ud800-\udfff]")
+_WHITESPACE_PATTERN: Final = re.compile(r"[ \t\r\n]*")
+_INTEGER_RANGES: Final = {
     FieldDescriptor.CPPTYPE_INT32: (-(1 << 31), (1 << 31) - 1),
     FieldDescriptor.CPPTYPE_INT64: (-(1 << 63), (1 << 63) - 1),
     FieldDescriptor.CPPTYPE_UINT32: (0, (1 << 32) - 1),
     FieldDescriptor.CPPTYPE_UINT64: (0, (1 << 64) - 1),
 }
-_AS_TEXT: Final = (FieldDescriptor.CPPTYPE_INT64, FieldDescriptor.CPPTYPE_UINT64)
+_QUOTED_INTEGER_TYPES: Final = (FieldDescriptor.CPPTYPE_INT64, FieldDescriptor.CPPTYPE_UINT64)
 """Number types that are written as strings, because JavaScript would round them."""
 
-_WITH_LENGTH: Final = (
+_LENGTH_DELIMITED_TYPES: Final = (
     FieldDescriptor.TYPE_BYTES,
     FieldDescriptor.TYPE_STRING,
     FieldDescriptor.TYPE_MESSAGE,
 )
 """Types whose values can be long. Each value is encoded with its length before it."""
 
-END: Final = object()
-"""Returned by `read_first` at the end of the text."""
+END_OF_INPUT: Final = object()
+"""Returned by `read_json_value` at the end of the text."""
 _SKIP: Final = object()
 """Marks a value that must be ignored, such as an unknown enum name."""
 
@@ -62,58 +62,58 @@ class JsonError(ValueError):
         self.code = code
 
 
-class TooLarge(JsonError):
+class MessageTooLargeError(JsonError):
     """Raised when a message exceeds ``--max-request-bytes``."""
 
-    def __init__(self, size: int, most: int) -> None:
+    def __init__(self, size: int, limit: int) -> None:
         super().__init__(
-            f"grpc: received message larger than max ({size} vs. {most})", Code.RESOURCE_EXHAUSTED
+            f"grpc: received message larger than max ({size} vs. {limit})", Code.RESOURCE_EXHAUSTED
         )
 
 
-def _refuse_constant(name: str) -> None:
+def _reject_json_constant(name: str) -> None:
     raise JsonError(f"{name} is not valid JSON")
 
 
 _decoder: Final = JSONDecoder(
-    object_pairs_hook=tuple, parse_float=Decimal, parse_constant=_refuse_constant
+    object_pairs_hook=tuple, parse_float=Decimal, parse_constant=_reject_json_constant
 )
 """Objects become tuples of (name, value) pairs, so that duplicate names are detected. Arrays become
 lists. Numbers with a decimal point or an exponent become decimals, because an int64 may be written
 like that, and a float would round it from 2**53 on."""
-to_text: Final = JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
+dump_json: Final = JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
 
-class JsonField:
+class JsonFieldCodec:
     """Writes and reads one field of a message."""
 
     def __init__(self, field: FieldDescriptor) -> None:
         self.name = field.name
-        self.label = f'"{field.name}":'
+        self.key_prefix = f'"{field.name}":'
         self.number = field.number
         self.descriptor = field
-        self.has_length = field.type in _WITH_LENGTH
+        self.is_length_delimited = field.type in _LENGTH_DELIMITED_TYPES
         # Repeated fields have an empty list as their default. Newer releases of protobuf have a
         # property for this.
         self.repeated = field.default_value == []
         self.oneof = field.containing_oneof.name if field.containing_oneof else ""
-        self.write = _writer(field)
-        self.read = _reader(field)
+        self.write = _make_field_writer(field)
+        self.read = _make_field_reader(field)
 
 
 @cache
-def fields_of(message: Descriptor) -> dict[int, JsonField]:
+def get_fields_by_number(descriptor: Descriptor) -> dict[int, JsonFieldCodec]:
     """Return the fields of a message by number."""
-    return {field.number: JsonField(field) for field in message.fields}
+    return {field.number: JsonFieldCodec(field) for field in descriptor.fields}
 
 
 @cache
-def _names(message: Descriptor) -> dict[str, JsonField]:
+def _index_fields_by_name(descriptor: Descriptor) -> dict[str, JsonFieldCodec]:
     """Return the fields of a message by name, each under both of its names."""
-    known = fields_of(message)
+    fields = get_fields_by_number(descriptor)
     return {
-        name: known[field.number]
-        for field in message.fields
+        name: fields[field.number]
+        for field in descriptor.fields
         for name in (field.name, field.json_name)
     }
 
@@ -121,15 +121,15 @@ def _names(message: Descriptor) -> dict[str, JsonField]:
 # Writing
 
 
-def to_json(message: Message) -> str:
+def message_to_json(message: Message) -> str:
     """Return the message as one line of JSON."""
-    known = fields_of(message.DESCRIPTOR)
+    fields = get_fields_by_number(message.DESCRIPTOR)
     parts = []
     for descriptor, value in message.ListFields():
-        field = known[descriptor.number]
+        field = fields[descriptor.number]
         write = field.write
         text = f"[{','.join(map(write, value))}]" if field.repeated else write(value)
-        parts.append(field.label + text)
+        parts.append(field.key_prefix + text)
     return f"{{{','.join(parts)}}}"
 
 
@@ -137,53 +137,55 @@ def _write_bytes(value: bytes) -> str:
     return f'"{b2a_base64(value, newline=False).decode("ascii")}"'
 
 
-def _write_large(value: int) -> str:
+def _write_int64(value: int) -> str:
     return f'"{value}"'
 
 
-def _writer(field: FieldDescriptor) -> Callable[[Any], str]:
+def _make_field_writer(field: FieldDescriptor) -> Callable[[Any], str]:
     """Return the function that converts a value of the field to JSON."""
     if field.type == FieldDescriptor.TYPE_BYTES:
         return _write_bytes
     if field.cpp_type == FieldDescriptor.CPPTYPE_MESSAGE:
-        return to_json
-    if field.cpp_type in _AS_TEXT:
-        return _write_large
+        return message_to_json
+    if field.cpp_type in _QUOTED_INTEGER_TYPES:
+        return _write_int64
     if field.enum_type is not None:
         names = {value.number: f'"{value.name}"' for value in field.enum_type.values}
         return lambda number: names.get(number) or str(number)
-    return to_text
+    return dump_json
 
 
 # Reading
 
 
-def read_first(text: str, at: int) -> tuple[Any, int]:
-    """Read the JSON value that starts at ``at``. Return it in the form that `fill` expects, and the
+def read_json_value(text: str, offset: int) -> tuple[Any, int]:
+    """Read the JSON value that starts at ``offset``. Return it in the form that `fill_message` expects, and the
     position after it.
 
     Raises JsonError if the text at this position is not valid JSON.
     """
-    at = skip_space(text, at)
-    if at == len(text):
-        return END, at
-    value, end = decoded(text, at)
+    offset = skip_whitespace(text, offset)
+    if offset == len(text):
+        return END_OF_INPUT, offset
+    value, end = raw_decode_json(text, offset)
     # For megabytes of escapes, the second pattern takes a second. So it is not used for strings,
     # and objects and lists are only passed here if they are short (see `reading`).
     if isinstance(value, str):
-        is_whole = value.isascii() or not _HALF.search(value)
+        is_valid = value.isascii() or not _SURROGATE_PATTERN.search(value)
     else:
-        is_whole = text.find("\\u", at, end) < 0 or bool(_WHOLE.fullmatch(text, at, end))
-    if not is_whole:
+        is_valid = text.find("\\u", offset, end) < 0 or bool(
+            _PAIRED_SURROGATES_PATTERN.fullmatch(text, offset, end)
+        )
+    if not is_valid:
         raise JsonError("unpaired surrogate in an escape")
     return value, end
 
 
-def decoded(text: str, at: int) -> tuple[Any, int]:
-    """Read the JSON value that starts exactly at ``at``, without checking for unpaired
+def raw_decode_json(text: str, offset: int) -> tuple[Any, int]:
+    """Read the JSON value that starts exactly at ``offset``, without checking for unpaired
     surrogates."""
     try:
-        return _decoder.raw_decode(text, at)
+        return _decoder.raw_decode(text, offset)
     except RecursionError:
         raise JsonError("exceeded max depth") from None
     except (ValueError, ArithmeticError) as error:
@@ -192,34 +194,36 @@ def decoded(text: str, at: int) -> tuple[Any, int]:
         raise JsonError("number has too many digits" if is_long else str(error)) from None
 
 
-def skip_space(text: str, at: int) -> int:
+def skip_whitespace(text: str, offset: int) -> int:
     """Return the position of the next character that is not whitespace."""
-    found = _SPACE.match(text, at)
-    assert found is not None, "the pattern also matches an empty text"
-    return found.end()
+    match = _WHITESPACE_PATTERN.match(text, offset)
+    assert match is not None, "the pattern also matches an empty text"
+    return match.end()
 
 
-def fill(message: Message, value: Any) -> None:
+def fill_message(message: Message, value: Any) -> None:
     """Set the fields of a message from a JSON value.
 
     Raises JsonError if the value does not match the message.
     """
     if not isinstance(value, tuple):
-        raise JsonError(f"{message.DESCRIPTOR.name} must be an object, not {_quoted(value)}")
-    names = names_of(message)
+        raise JsonError(
+            f"{message.DESCRIPTOR.name} must be an object, not {_format_value_for_error(value)}"
+        )
+    fields = get_fields_by_name(message)
     seen: set[object] = set()
     for name, item in value:
-        field = names.get(name)
-        if field is not None and claim(seen, field, name, item):
-            put(message, field, name, item)
+        field = fields.get(name)
+        if field is not None and mark_field_seen(seen, field, name, item):
+            set_field(message, field, name, item)
 
 
-def names_of(message: Message) -> dict[str, JsonField]:
+def get_fields_by_name(message: Message) -> dict[str, JsonFieldCodec]:
     """Return the fields of a message, under both names of each."""
-    return _names(message.DESCRIPTOR)
+    return _index_fields_by_name(message.DESCRIPTOR)
 
 
-def claim(seen: set[object], field: JsonField, name: str, item: Any) -> bool:
+def mark_field_seen(seen: set[object], field: JsonFieldCodec, name: str, item: Any) -> bool:
     """Record in ``seen`` that a field was read. Return False if it is null, which means that it is
     not set.
 
@@ -237,76 +241,76 @@ def claim(seen: set[object], field: JsonField, name: str, item: Any) -> bool:
     return True
 
 
-def put(message: Message, field: JsonField, name: str, item: Any) -> None:
+def set_field(message: Message, field: JsonFieldCodec, name: str, item: Any) -> None:
     """Set a field to a JSON value other than null. Raises JsonError if the value does not match,
     and TooManyOps if transactions are nested too deeply."""
     try:
-        _set(message, field, item)
+        _assign_field(message, field, item)
     except RecursionError:
         raise errors.TooManyOps from None
     except (ValueError, ArithmeticError) as error:
         if isinstance(error, JsonError):
             raise
-        raise invalid(name, item) from None
+        raise make_invalid_value_error(name, item) from None
 
 
-def invalid(name: str, item: Any) -> JsonError:
+def make_invalid_value_error(name: str, item: Any) -> JsonError:
     """Return the error for a value that does not match a field."""
-    return JsonError(f'invalid value for field "{name}": {_quoted(item)}')
+    return JsonError(f'invalid value for field "{name}": {_format_value_for_error(item)}')
 
 
-def _set(message: Message, field: JsonField, item: Any) -> None:
+def _assign_field(message: Message, field: JsonFieldCodec, item: Any) -> None:
     if field.repeated:
         if not isinstance(item, list):
             raise ValueError
         target = getattr(message, field.name)
-        for one in item:
-            append(target, field, one)
+        for element in item:
+            append_repeated_value(target, field, element)
     elif field.read is None:
-        part = getattr(message, field.name)
+        submessage = getattr(message, field.name)
         # Even an empty object sets the field: in a transaction, ``{"request_range": {}}`` is an
         # operation.
-        part.SetInParent()
-        fill(part, item)
+        submessage.SetInParent()
+        fill_message(submessage, item)
     else:
-        found = field.read(item)
-        if found is not _SKIP:
-            setattr(message, field.name, found)
+        value = field.read(item)
+        if value is not _SKIP:
+            setattr(message, field.name, value)
 
 
-def append(target: Any, field: JsonField, item: Any) -> None:
+def append_repeated_value(target: Any, field: JsonFieldCodec, item: Any) -> None:
     """Append a JSON value to a repeated field. Raises ValueError if it does not match."""
     if field.read is None:
-        fill(target.add(), item)
+        fill_message(target.add(), item)
         return
-    found = field.read(item)
-    if found is not _SKIP:
-        target.append(found)
+    value = field.read(item)
+    if value is not _SKIP:
+        target.append(value)
 
 
-def _reader(field: FieldDescriptor) -> Callable[[Any], Any] | None:
+def _make_field_reader(field: FieldDescriptor) -> Callable[[Any], Any] | None:
     """Return the function that reads a value of the field, and raises ValueError if it does not
-    match. Return None for fields that are messages, which `fill` reads."""
+    match. Return None for fields that are messages, which `fill_message` reads."""
     if field.cpp_type == FieldDescriptor.CPPTYPE_MESSAGE:
         return None
     if field.enum_type is not None:
         numbers = {value.name: value.number for value in field.enum_type.values}
-        read = _integer(*_RANGES[FieldDescriptor.CPPTYPE_INT32])
+        read = _make_integer_reader(*_INTEGER_RANGES[FieldDescriptor.CPPTYPE_INT32])
         return lambda item: numbers.get(item, _SKIP) if isinstance(item, str) else read(item)
-    if field.cpp_type in _RANGES:
-        return _integer(*_RANGES[field.cpp_type])
+    if field.cpp_type in _INTEGER_RANGES:
+        return _make_integer_reader(*_INTEGER_RANGES[field.cpp_type])
     return {
         FieldDescriptor.TYPE_DOUBLE: _read_double,
         FieldDescriptor.TYPE_BYTES: _read_bytes,
-        FieldDescriptor.TYPE_STRING: _read_text,
+        FieldDescriptor.TYPE_STRING: _read_string,
         FieldDescriptor.TYPE_BOOL: _read_bool,
     }[field.type]
 
 
-def _integer(low: int, high: int) -> Callable[[Any], int]:
+def _make_integer_reader(low: int, high: int) -> Callable[[Any], int]:
     def read(item: Any) -> int:
         if isinstance(item, str):
-            if not _NUMBER.fullmatch(item):
+            if not _NUMBER_PATTERN.fullmatch(item):
                 raise ValueError
             item = Decimal(item)
         if isinstance(item, bool) or not isinstance(item, int | Decimal):
@@ -325,7 +329,7 @@ def _read_double(item: Any) -> float:
     return float(item)
 
 
-def _read_text(item: Any) -> str:
+def _read_string(item: Any) -> str:
     if not isinstance(item, str):
         raise ValueError
     return item
@@ -340,7 +344,7 @@ def _read_bool(item: Any) -> bool:
 def _read_bytes(item: Any) -> bytes:
     """Decode base64 with either alphabet. Line breaks are allowed. Whether padding is required
     depends on the length including line breaks, as in etcd."""
-    raw = _read_text(item).encode("ascii")
+    raw = _read_string(item).encode("ascii")
     try:
         # Almost all clients send the standard form, so try it first.
         return a2b_base64(raw, strict_mode=True)
@@ -359,11 +363,11 @@ def _read_bytes(item: Any) -> bytes:
     return a2b_base64(raw, strict_mode=True)
 
 
-def _quoted(value: Any) -> str:
+def _format_value_for_error(value: Any) -> str:
     """Format a value from a client's JSON for an error message, shortened if it is long."""
     if isinstance(value, tuple):
         return "an object"
     if isinstance(value, list):
         return "a list"
-    text = to_text(str(value) if isinstance(value, Decimal) else value)
+    text = dump_json(str(value) if isinstance(value, Decimal) else value)
     return text if len(text) <= 40 else f"{text[:40]}..."

@@ -2,7 +2,7 @@
 
 A few megabytes of JSON can contain a million values, even if no method has fields for them.
 `jsonpb` reads a short text at once. In a longer one, objects and lists are read value by value, and
-`Messages.next` returns after a number of values, so that other clients can be served.
+`JsonMessageDecoder.decode_next` returns after a number of values, so that other clients can be served.
 """
 
 from __future__ import annotations
@@ -14,146 +14,148 @@ from google.protobuf.message import EncodeError, Message
 
 from kvorum.common import errors
 from kvorum.member.api.gateway.jsonpb import (
-    END,
+    END_OF_INPUT,
     JsonError,
-    JsonField,
-    TooLarge,
-    append,
-    claim,
-    decoded,
-    fill,
-    invalid,
-    names_of,
-    put,
-    read_first,
-    skip_space,
+    JsonFieldCodec,
+    MessageTooLargeError,
+    append_repeated_value,
+    fill_message,
+    get_fields_by_name,
+    make_invalid_value_error,
+    mark_field_seen,
+    raw_decode_json,
+    read_json_value,
+    set_field,
+    skip_whitespace,
 )
 
-AT_ONCE: Final = 8 * 1024
+MAX_SHORT_TEXT_CHARS: Final = 8 * 1024
 """Maximum length of a short text, in characters. It has at most a few thousand values."""
-PIECE: Final = 500
+VALUES_PER_STEP: Final = 500
 """Number of values of a long text to read before other clients are served. This takes less than a
 millisecond."""
-MESSAGES_PER_STEP: Final = 5
+MAX_MESSAGES_PER_OP: Final = 5
 """Number of messages that a request may contain for each step of the largest transaction. An
 operation has two, and there may be as many compares."""
-TEXT: Final = 64 * 1024
+STRING_CHUNK_CHARS: Final = 64 * 1024
 """Characters of a long text to read at once. With escapes, this takes half a millisecond."""
-VALUES_PER_STEP: Final = 50
+MAX_VALUES_PER_OP: Final = 50
 """Number of values that a request may contain for each step, including names and unknown fields."""
 MAX_DEPTH: Final = 400
 """Maximum nesting depth of objects and lists in a long text. It is slightly more than needed for
 transactions that are nested 128 times, which is etcd's default limit."""
 
 
-class Largest(NamedTuple):
-    """The limits of a request: the bytes of its message and of its ``text``, and the ``steps`` of
-    its transaction (see `refusals.most_steps`)."""
+class RequestLimits(NamedTuple):
+    """The limits of a request: the bytes of its message and of its ``json_bytes``, and the ``txn_ops`` of
+    its transaction (see `refusals.get_max_txn_steps`)."""
 
-    size: int
-    text: int
-    steps: int
+    message_bytes: int
+    json_bytes: int
+    txn_ops: int
 
 
-def memory_for(body: bytes) -> int:
+def estimate_decode_memory(body: bytes) -> int:
     """Return the bytes that reading a body needs for its text and the values in it. A single emoji
     makes every character of a text take four bytes, and such a string is
     copied more often."""
-    if len(body) <= AT_ONCE:
+    if len(body) <= MAX_SHORT_TEXT_CHARS:
         return 0
     return len(body) * (2 if body.isascii() else 16)
 
 
-class Messages:
+class JsonMessageDecoder:
     """Reads consecutive messages of one type from a text."""
 
-    def __init__(self, kind: type[Message], body: bytes, largest: Largest) -> None:
+    def __init__(self, message_type: type[Message], body: bytes, limits: RequestLimits) -> None:
         """Raises JsonError if the bytes are not UTF-8."""
-        self._largest = largest
+        self._limits = limits
         self.ended = False
         """Whether the text has no more messages. Where one message is expected, an empty text means
         an empty message."""
-        self._kind = kind
-        self._at = 0
+        self._message_type = message_type
+        self._offset = 0
         # How many more values the current message may have.
-        self._left = 0
+        self._values_left = 0
         self._message: Message | None = None
-        self._reader: _Reader | None = None
+        self._parser: _IncrementalJsonParser | None = None
         self._steps: Iterator[None] | None = None
         try:
             self._text = body.decode()
         except UnicodeDecodeError as error:
             raise JsonError(f"invalid UTF-8: {error}") from None
-        self.memory = memory_for(body)
+        self.memory_bytes = estimate_decode_memory(body)
 
-    def next(self) -> bytes | None:
+    def decode_next(self) -> bytes | None:
         """Return the next message, encoded. Return None if another call is needed to complete it,
         or if ``ended`` is set.
 
         Raises JsonError if the text is not valid JSON or does not match the message type,
-        `TooLarge` if the message exceeds the size limit of requests, and TooManyOps if it has more
+        `MessageTooLargeError` if the message exceeds the size limit of requests, and TooManyOps if it has more
         parts than any method accepts.
         """
         if self._steps is None:
-            if len(self._text) - self._at > AT_ONCE:
+            if len(self._text) - self._offset > MAX_SHORT_TEXT_CHARS:
                 # Leading whitespace does not make a short message long.
-                self._at = skip_space(self._text, self._at)
-            opening = self._text[self._at : self._at + 1]
-            if len(self._text) - self._at <= AT_ONCE or opening not in ("{", "["):
-                return self._next_short()
-            self._message = self._kind()
+                self._offset = skip_whitespace(self._text, self._offset)
+            opening = self._text[self._offset : self._offset + 1]
+            if len(self._text) - self._offset <= MAX_SHORT_TEXT_CHARS or opening not in ("{", "["):
+                return self._decode_short_message()
+            self._message = self._message_type()
             if opening == "[":
                 # This raises the error for a list in place of a message.
-                fill(self._message, [])
-            self._left = self._largest.steps * VALUES_PER_STEP
-            self._reader = _Reader(self._text, self._at, self._largest.steps * MESSAGES_PER_STEP)
-            self._steps = self._reader.read(self._message)
-        assert self._reader is not None
+                fill_message(self._message, [])
+            self._values_left = self._limits.txn_ops * MAX_VALUES_PER_OP
+            self._parser = _IncrementalJsonParser(
+                self._text, self._offset, self._limits.txn_ops * MAX_MESSAGES_PER_OP
+            )
+            self._steps = self._parser.read_object(self._message)
+        assert self._parser is not None
         assert self._message is not None
-        self._reader.left = PIECE
+        self._parser.step_budget = VALUES_PER_STEP
         # This runs one step, because the body of the loop always returns or raises. It is skipped
         # if the message is complete.
         for _ in self._steps:
-            self._left -= PIECE - self._reader.left
-            if self._left <= 0:
-                raise JsonError(f"more than {self._largest.steps * VALUES_PER_STEP} values")
+            self._values_left -= VALUES_PER_STEP - self._parser.step_budget
+            if self._values_left <= 0:
+                raise JsonError(f"more than {self._limits.txn_ops * MAX_VALUES_PER_OP} values")
             return None
         message, self._steps = self._message, None
-        self._at = self._reader.at
-        return self._encoded(message)
+        self._offset = self._parser.offset
+        return self._serialize_message(message)
 
-    def _next_short(self) -> bytes | None:
-        value, self._at = read_first(self._text, self._at)
-        if value is END:
+    def _decode_short_message(self) -> bytes | None:
+        value, self._offset = read_json_value(self._text, self._offset)
+        if value is END_OF_INPUT:
             self.ended = True
             return None
-        message = self._kind()
-        fill(message, value)
-        return self._encoded(message)
+        message = self._message_type()
+        fill_message(message, value)
+        return self._serialize_message(message)
 
-    def _encoded(self, message: Message) -> bytes:
+    def _serialize_message(self, message: Message) -> bytes:
         """Encode a message. Raises JsonError if a string has an unpaired surrogate."""
         try:
             encoded = message.SerializeToString()
         except EncodeError as error:
             raise JsonError(str(error)) from None
-        if len(encoded) > self._largest.size:
-            raise TooLarge(len(encoded), self._largest.size)
+        if len(encoded) > self._limits.message_bytes:
+            raise MessageTooLargeError(len(encoded), self._limits.message_bytes)
         return encoded
 
 
-def _without_open_escape(text: str) -> str:
+def _strip_incomplete_escape(text: str) -> str:
     """Return the text without its last escape if that may be incomplete."""
     last = text.rfind("\\", len(text) - len("\\u0000"))
     if last < 0:
         return text
     # In a row of backslashes, every second one is escaped by the one before it.
-    before = text[: last + 1]
-    in_a_row = len(before) - len(before.rstrip("\\"))
-    return text[:last] if in_a_row % 2 else text
+    prefix = text[: last + 1]
+    backslashes = len(prefix) - len(prefix.rstrip("\\"))
+    return text[:last] if backslashes % 2 else text
 
 
-def _joined(parts: list[str]) -> str:
+def _join_string_chunks(parts: list[str]) -> str:
     """Join the parts of a string. The cuts may have separated surrogate pairs."""
     text = "".join(parts)
     if text.isascii():
@@ -164,102 +166,106 @@ def _joined(parts: list[str]) -> str:
         raise JsonError("unpaired surrogate in an escape") from None
 
 
-class _Reader:
-    """Reads nested objects and lists, and leaves plain values to `jsonpb`. ``at`` is the position
-    in the text. ``left`` is the number of values until the next pause, for which the reader
+class _IncrementalJsonParser:
+    """Reads nested objects and lists, and leaves plain values to `jsonpb`. ``offset`` is the position
+    in the text. ``step_budget`` is the number of values until the next pause, for which the reader
     yields."""
 
-    def __init__(self, text: str, at: int, messages: int) -> None:
-        self.at = at
-        self.left = 0
+    def __init__(self, text: str, offset: int, max_messages: int) -> None:
+        self.offset = offset
+        self.step_budget = 0
         self._json = text
         self._depth = 0
         # How many more messages are allowed.
-        self._messages = messages
+        self._messages_left = max_messages
 
-    def read(self, message: Message | None) -> Iterator[None]:
+    def read_object(self, message: Message | None) -> Iterator[None]:
         """Read an object into a message, or skip it if ``message`` is None."""
-        self._enter(is_known=message is not None)
-        names: dict[str, JsonField] = {}
+        self._enter_container(is_known=message is not None)
+        fields: dict[str, JsonFieldCodec] = {}
         if message is not None:
-            names = names_of(message)
-            self._messages -= 1
-            if self._messages < 0:
+            fields = get_fields_by_name(message)
+            self._messages_left -= 1
+            if self._messages_left < 0:
                 raise errors.TooManyOps
         seen: set[object] = set()
-        more = self._begins("}")
-        while more:
-            name = self._name()
-            field = names.get(name)
+        has_more = self._has_first_item("}")
+        while has_more:
+            name = self._read_field_name()
+            field = fields.get(name)
             opening = self._peek()
             if opening in ("{", "["):
                 if field is not None:
                     assert message is not None
                     # The field is recorded before its value is read, because a duplicate field is
                     # always an error.
-                    claim(seen, field, name, ())
-                    yield from self._into(message, field, name)
+                    mark_field_seen(seen, field, name, ())
+                    yield from self._read_into_field(message, field, name)
                 elif opening == "{":
-                    yield from self.read(None)
+                    yield from self.read_object(None)
                 else:
-                    yield from self._list(None, None, name)
+                    yield from self._read_list(None, None, name)
             else:
-                value = (yield from self._text()) if opening == '"' else self._plain()
-                if field is not None and claim(seen, field, name, value):
+                value = (yield from self._read_string()) if opening == '"' else self._read_scalar()
+                if field is not None and mark_field_seen(seen, field, name, value):
                     assert message is not None
-                    put(message, field, name, value)
-            if self.left <= 0:
+                    set_field(message, field, name, value)
+            if self.step_budget <= 0:
                 yield
-            more = self._goes_on("}")
+            has_more = self._has_next_item("}")
         self._depth -= 1
 
-    def _into(self, message: Message, field: JsonField, name: str) -> Iterator[None]:
+    def _read_into_field(
+        self, message: Message, field: JsonFieldCodec, name: str
+    ) -> Iterator[None]:
         """Read an object or a list into a field."""
         if self._peek() == "[":
             if not field.repeated:
-                raise invalid(name, [])
-            yield from self._list(getattr(message, field.name), field, name)
+                raise make_invalid_value_error(name, [])
+            yield from self._read_list(getattr(message, field.name), field, name)
             return
         if field.repeated or field.read is not None:
-            raise invalid(name, ())
-        part = getattr(message, field.name)
-        part.SetInParent()
-        yield from self.read(part)
+            raise make_invalid_value_error(name, ())
+        submessage = getattr(message, field.name)
+        submessage.SetInParent()
+        yield from self.read_object(submessage)
 
-    def _list(self, target: Any, field: JsonField | None, name: str) -> Iterator[None]:
+    def _read_list(self, target: Any, field: JsonFieldCodec | None, name: str) -> Iterator[None]:
         """Read a list into a repeated field, or skip it if ``field`` is None."""
-        self._enter(is_known=field is not None)
-        more = self._begins("]")
-        while more:
+        self._enter_container(is_known=field is not None)
+        has_more = self._has_first_item("]")
+        while has_more:
             opening = self._peek()
             if opening not in ("{", "["):
-                value = (yield from self._text()) if opening == '"' else self._plain()
+                value = (yield from self._read_string()) if opening == '"' else self._read_scalar()
                 if field is not None:
-                    self._append(target, field, name, value)
+                    self._append_value(target, field, name, value)
             elif field is None:
-                yield from self.read(None) if opening == "{" else self._list(None, None, name)
+                yield from (
+                    self.read_object(None) if opening == "{" else self._read_list(None, None, name)
+                )
             elif opening == "[" or field.read is not None:
-                raise invalid(name, [] if opening == "[" else ())
+                raise make_invalid_value_error(name, [] if opening == "[" else ())
             else:
-                yield from self.read(target.add())
-            if self.left <= 0:
+                yield from self.read_object(target.add())
+            if self.step_budget <= 0:
                 yield
-            more = self._goes_on("]")
+            has_more = self._has_next_item("]")
         self._depth -= 1
 
-    def _append(self, target: Any, field: JsonField, name: str, value: Any) -> None:
+    def _append_value(self, target: Any, field: JsonFieldCodec, name: str, value: Any) -> None:
         try:
-            append(target, field, value)
+            append_repeated_value(target, field, value)
         except JsonError:
             raise
         except (ValueError, ArithmeticError):
-            raise invalid(name, [value]) from None
+            raise make_invalid_value_error(name, [value]) from None
 
     # The text
 
-    def _enter(self, *, is_known: bool) -> None:
-        self.at += 1
-        self.left -= 1
+    def _enter_container(self, *, is_known: bool) -> None:
+        self.offset += 1
+        self.step_budget -= 1
         self._depth += 1
         if self._depth > MAX_DEPTH:
             # Among all messages, only transactions can be nested this deeply.
@@ -267,63 +273,63 @@ class _Reader:
 
     def _peek(self) -> str:
         """Return the next character that is not whitespace, or an empty text at the end."""
-        found = self._json[self.at : self.at + 1]
-        if found > " ":
-            return found
-        self.at = skip_space(self._json, self.at)
-        return self._json[self.at : self.at + 1]
+        char = self._json[self.offset : self.offset + 1]
+        if char > " ":
+            return char
+        self.offset = skip_whitespace(self._json, self.offset)
+        return self._json[self.offset : self.offset + 1]
 
-    def _plain(self) -> Any:
+    def _read_scalar(self) -> Any:
         """Read a value that is neither an object nor a list."""
-        self.left -= 1
-        value, self.at = read_first(self._json, self.at)
-        if value is END:
+        self.step_budget -= 1
+        value, self.offset = read_json_value(self._json, self.offset)
+        if value is END_OF_INPUT:
             raise JsonError("unexpected end")
         return value
 
-    def _text(self) -> Generator[None, None, Any]:
+    def _read_string(self) -> Generator[None, None, Any]:
         """Read a string, which may have many megabytes."""
-        end = self._json.find('"', self.at + 1, self.at + TEXT)
+        end = self._json.find('"', self.offset + 1, self.offset + STRING_CHUNK_CHARS)
         if end >= 0 and self._json[end - 1] != "\\":
-            return self._plain()
-        self.left -= 1
+            return self._read_scalar()
+        self.step_budget -= 1
         parts: list[str] = []
-        at = self.at + 1
+        offset = self.offset + 1
         while True:
-            part = self._json[at : at + TEXT]
-            if at + TEXT < len(self._json):
-                part = _without_open_escape(part)
-            value, end = decoded(f'"{part}"', 0)
+            part = self._json[offset : offset + STRING_CHUNK_CHARS]
+            if offset + STRING_CHUNK_CHARS < len(self._json):
+                part = _strip_incomplete_escape(part)
+            value, end = raw_decode_json(f'"{part}"', 0)
             parts.append(value)
             if end < len(part) + 2:
                 break
-            at += len(part)
-            if at >= len(self._json):
+            offset += len(part)
+            if offset >= len(self._json):
                 raise JsonError("unexpected end")
             yield
-        self.at = at + end - 1
-        return _joined(parts)
+        self.offset = offset + end - 1
+        return _join_string_chunks(parts)
 
-    def _begins(self, closing: str) -> bool:
+    def _has_first_item(self, closing: str) -> bool:
         """Whether the object or list that was just entered has any content."""
         if self._peek() != closing:
             return True
-        self.at += 1
+        self.offset += 1
         return False
 
-    def _goes_on(self, closing: str) -> bool:
+    def _has_next_item(self, closing: str) -> bool:
         """Whether another value follows the one that was just read."""
-        found = self._peek()
-        if found not in (",", closing) or not found:
-            raise JsonError(f"expecting ',' or '{closing}': char {self.at}")
-        self.at += 1
-        return found == ","
+        char = self._peek()
+        if char not in (",", closing) or not char:
+            raise JsonError(f"expecting ',' or '{closing}': char {self.offset}")
+        self.offset += 1
+        return char == ","
 
-    def _name(self) -> str:
+    def _read_field_name(self) -> str:
         if self._peek() != '"':
-            raise JsonError(f"expecting a name in double quotes: char {self.at}")
-        name = str(self._plain())
+            raise JsonError(f"expecting a name in double quotes: char {self.offset}")
+        name = str(self._read_scalar())
         if self._peek() != ":":
-            raise JsonError(f"expecting ':': char {self.at}")
-        self.at += 1
+            raise JsonError(f"expecting ':': char {self.offset}")
+        self.offset += 1
         return name

@@ -1,7 +1,7 @@
 """Convert encoded messages to JSON, in steps if they are long.
 
 The response to a transaction can contain millions of keys, at any depth. `jsonpb` converts a short
-message in one step. In a longer one, `pieces` finds the fields by their tags, so that no long
+message in one step. In a longer one, `iter_json_chunks` finds the fields by their tags, so that no long
 message is parsed or converted at once, whichever method it belongs to.
 """
 
@@ -14,16 +14,21 @@ from typing import Any, Final
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 
-from kvorum.common.pb import lenient, message_class
-from kvorum.member.api.gateway.jsonpb import JsonField, fields_of, to_json, to_text
+from kvorum.common.pb import get_message_class, lenient
+from kvorum.member.api.gateway.jsonpb import (
+    JsonFieldCodec,
+    dump_json,
+    get_fields_by_number,
+    message_to_json,
+)
 from kvorum.member.mvcc.kv import read_varint
 
-AT_ONCE: Final = 8 * 1024
+BYTES_PER_STEP: Final = 8 * 1024
 """Bytes of a message to parse and convert in one step. With many small fields, this takes about a
 millisecond."""
-_TAGS: Final = 2000
+_FIELDS_PER_STEP: Final = 2000
 """Number of fields to scan in one step. This also takes about a millisecond."""
-_BASE64: Final = 48 * 1024
+_VALUE_CHUNK_BYTES: Final = 48 * 1024
 """Bytes of a value to convert in one step. Base64 turns three bytes into four characters, so this
 must be a multiple of three."""
 
@@ -31,130 +36,138 @@ _VARINT, _FIXED64, _DELIMITED, _FIXED32 = 0, 1, 2, 5
 
 JsonParts = Iterator[Any]
 """Yields pieces of JSON, and nested iterators for the parts that come next in the text."""
-Chunk = tuple[int, int]
-"""The start and end of consecutive values of one field. A chunk of more than `AT_ONCE` bytes
+Span = tuple[int, int]
+"""The start and end of consecutive values of one field. A chunk of more than `BYTES_PER_STEP` bytes
 contains only one value."""
 
 
-def pieces(kind: type[Message], data: bytes, before: str = "", after: str = "") -> Iterator[str]:
+def iter_json_chunks(
+    message_type: type[Message], data: bytes, prefix: str = "", suffix: str = ""
+) -> Iterator[str]:
     """Yield the JSON of an encoded message in pieces, each of which takes about a millisecond. Some
-    are empty. ``before`` and ``after`` are added around the JSON."""
-    text = before
+    are empty. ``prefix`` and ``suffix`` are added around the JSON."""
+    text = prefix
     # This uses a stack instead of recursion, because transactions can be nested more deeply than
     # Python's stack allows.
-    stack = [_message(kind, data, 0, len(data))]
+    stack = [_encode_message(message_type, data, 0, len(data))]
     while stack:
         part = next(stack[-1], None)
         if part is None:
             stack.pop()
         elif isinstance(part, str):
-            if not part or len(text) >= AT_ONCE:
+            if not part or len(text) >= BYTES_PER_STEP:
                 yield text
                 text = ""
             text += part
         else:
             stack.append(part)
-    yield text + after
+    yield text + suffix
 
 
-def parsed(kind: type[Message], data: bytes) -> Message:
+def parse_protobuf(message_type: type[Message], data: bytes) -> Message:
     """Parse a message that this server has encoded."""
     try:
-        return kind.FromString(data)
+        return message_type.FromString(data)
     except DecodeError as error:
         # The C parser rejects deeply nested transactions.
-        return lenient.deeper(kind, data, error)
+        return lenient.decode_deeply_nested(message_type, data, error)
 
 
-def _message(kind: type[Message], data: bytes, at: int, end: int) -> JsonParts:
+def _encode_message(message_type: type[Message], data: bytes, offset: int, end: int) -> JsonParts:
     """Convert the message between two positions in ``data``."""
-    if end - at <= AT_ONCE:
-        yield to_json(parsed(kind, data[at:end]))
+    if end - offset <= BYTES_PER_STEP:
+        yield message_to_json(parse_protobuf(message_type, data[offset:end]))
         return
-    chunks: dict[int, list[Chunk]] = {}
-    while at < end:
-        at = _find_fields(chunks, data, at, end)
+    spans: dict[int, list[Span]] = {}
+    while offset < end:
+        offset = _scan_field_spans(spans, data, offset, end)
         yield ""
-    known = fields_of(kind.DESCRIPTOR)
-    before = "{"
-    for number in sorted(chunks):
-        field = known.get(number)
+    fields = get_fields_by_number(message_type.DESCRIPTOR)
+    separator = "{"
+    for number in sorted(spans):
+        field = fields.get(number)
         if field is None:
             continue
-        first, last = chunks[number][0]
+        first, last = spans[number][0]
         if field.repeated:
-            yield before + field.label
-            yield _list(kind, field, data, chunks[number])
-        elif field.has_length and len(chunks[number]) == 1 and last - first > AT_ONCE:
-            yield before + field.label
-            yield _value(field, data, first, last)
+            yield separator + field.key_prefix
+            yield _encode_repeated_field(message_type, field, data, spans[number])
+        elif (
+            field.is_length_delimited and len(spans[number]) == 1 and last - first > BYTES_PER_STEP
+        ):
+            yield separator + field.key_prefix
+            yield _encode_large_value(field, data, first, last)
         else:
             # The same field may occur several times. This is rare but valid, and the parser merges
             # the values.
-            encoded = b"".join([data[start:stop] for start, stop in chunks[number]])
-            text = to_json(parsed(kind, encoded))[1:-1]
+            encoded = b"".join([data[start:stop] for start, stop in spans[number]])
+            text = message_to_json(parse_protobuf(message_type, encoded))[1:-1]
             if not text:
                 continue  # the default value, which JSON omits
-            yield before + text
-        before = ","
-    yield "}" if before == "," else "{}"
+            yield separator + text
+        separator = ","
+    yield "}" if separator == "," else "{}"
 
 
-def _find_fields(chunks: dict[int, list[Chunk]], data: bytes, at: int, end: int) -> int:
-    """Add fields to ``chunks`` by their numbers. Return the position of the next field."""
-    last, start = 0, at
-    for _ in range(_TAGS):
-        if at >= end:
+def _scan_field_spans(spans: dict[int, list[Span]], data: bytes, offset: int, end: int) -> int:
+    """Add fields to ``spans`` by their numbers. Return the position of the next field."""
+    last_number, start = 0, offset
+    for _ in range(_FIELDS_PER_STEP):
+        if offset >= end:
             break
-        begin = at
-        key, at = read_varint(data, at)
-        wire = key & 7
-        if wire == _DELIMITED:
-            size, at = read_varint(data, at)
-            at += size
-        elif wire == _VARINT:
-            _, at = read_varint(data, at)
+        field_start = offset
+        tag, offset = read_varint(data, offset)
+        wire_type = tag & 7
+        if wire_type == _DELIMITED:
+            size, offset = read_varint(data, offset)
+            offset += size
+        elif wire_type == _VARINT:
+            _, offset = read_varint(data, offset)
         else:
-            assert wire in (_FIXED32, _FIXED64), wire
-            at += 4 if wire == _FIXED32 else 8
-        found = chunks.setdefault(key >> 3, [])
-        if key >> 3 == last and at - start <= AT_ONCE:
-            found[-1] = (start, at)
+            assert wire_type in (_FIXED32, _FIXED64), wire_type
+            offset += 4 if wire_type == _FIXED32 else 8
+        field_spans = spans.setdefault(tag >> 3, [])
+        if tag >> 3 == last_number and offset - start <= BYTES_PER_STEP:
+            field_spans[-1] = (start, offset)
         else:
-            last, start = key >> 3, begin
-            found.append((start, at))
-    assert at <= end, (at, end)
-    return at
+            last_number, start = tag >> 3, field_start
+            field_spans.append((start, offset))
+    assert offset <= end, (offset, end)
+    return offset
 
 
-def _list(kind: type[Message], field: JsonField, data: bytes, chunks: list[Chunk]) -> JsonParts:
+def _encode_repeated_field(
+    message_type: type[Message], field: JsonFieldCodec, data: bytes, spans: list[Span]
+) -> JsonParts:
     """Convert the values of a repeated field."""
-    between = "["
-    for start, end in chunks:
-        yield between
-        between = ","
-        if end - start > AT_ONCE and field.has_length:
-            yield _value(field, data, start, end)
+    separator = "["
+    for start, end in spans:
+        yield separator
+        separator = ","
+        if end - start > BYTES_PER_STEP and field.is_length_delimited:
+            yield _encode_large_value(field, data, start, end)
         else:
-            yield ",".join(map(field.write, getattr(parsed(kind, data[start:end]), field.name)))
+            yield ",".join(
+                map(field.write, getattr(parse_protobuf(message_type, data[start:end]), field.name))
+            )
     yield "]"
 
 
-def _value(field: JsonField, data: bytes, at: int, end: int) -> JsonParts:
-    """Convert the long value of the field that starts at ``at``: a message, bytes or a string."""
-    _, at = read_varint(data, at)
-    _, at = read_varint(data, at)
+def _encode_large_value(field: JsonFieldCodec, data: bytes, offset: int, end: int) -> JsonParts:
+    """Convert the long value of the field that starts at ``offset``: a message, bytes or a string."""
+    _, offset = read_varint(data, offset)
+    _, offset = read_varint(data, offset)
     descriptor = field.descriptor
     if descriptor.message_type is not None:
-        yield _message(message_class(descriptor.message_type), data, at, end)
+        yield _encode_message(get_message_class(descriptor.message_type), data, offset, end)
         return
     yield '"'
     if descriptor.type == FieldDescriptor.TYPE_BYTES:
-        for start in range(at, end, _BASE64):
-            part = data[start : min(start + _BASE64, end)]
+        for start in range(offset, end, _VALUE_CHUNK_BYTES):
+            part = data[start : min(start + _VALUE_CHUNK_BYTES, end)]
             yield b2a_base64(part, newline=False).decode("ascii")
     else:
-        text = data[at:end].decode(errors="replace")
-        for start in range(0, len(text), _BASE64):
-            yield to_text(text[start : start + _BASE64])[1:-1]
+        text = data[offset:end].decode(errors="replace")
+        for start in range(0, len(text), _VALUE_CHUNK_BYTES):
+            yield dump_json(text[start : start + _VALUE_CHUNK_BYTES])[1:-1]
     yield '"'

@@ -9,39 +9,41 @@ import sys
 from typing import Any
 
 from kvorum.common.h2.server.http import HttpHandler, HttpResponse
-from kvorum.common.masking import masked_arguments
-from kvorum.member.api.http.kit import only_get
-from kvorum.member.api.http.metrics import system_limit
+from kvorum.common.masking import redact_arguments
+from kvorum.member.api.http.kit import require_get_method
+from kvorum.member.api.http.metrics import get_soft_rlimit
 from kvorum.member.server.server import Server
 
 
-def debug_routes(server: Server) -> dict[str, HttpHandler]:
+def build_debug_routes(server: Server) -> dict[str, HttpHandler]:
     """Return the handlers by path. /debug/vars is always available, profiles only with
     --enable-pprof or at log level debug, as in etcd."""
-    routes: dict[str, HttpHandler] = {"/debug/vars": only_get(lambda _: _variables(server))}
+    routes: dict[str, HttpHandler] = {
+        "/debug/vars": require_get_method(lambda _: _serve_debug_vars(server))
+    }
     config = server.config
     if config.enable_pprof or config.log_level == "debug":
-        from kvorum.member.api.http.profiling import profile_routes
+        from kvorum.member.api.http.profiling import build_pprof_routes
 
-        routes |= profile_routes()
+        routes |= build_pprof_routes()
     return routes
 
 
-def _variables(server: Server) -> HttpResponse:
-    shown = {
-        "cmdline": masked_arguments(sys.argv),
-        "file_descriptor_limit": int(system_limit()),
-        "memstats": _memory(),
-        "raft.status": _raft(server),
+def _serve_debug_vars(server: Server) -> HttpResponse:
+    variables = {
+        "cmdline": redact_arguments(sys.argv),
+        "file_descriptor_limit": int(get_soft_rlimit()),
+        "memstats": _get_memory_stats(),
+        "raft.status": _get_raft_status(server),
     }
     # In the format of Go's expvar: one line for each variable.
-    lines = [f"{json.dumps(name)}: {json.dumps(value)}" for name, value in shown.items()]
+    lines = [f"{json.dumps(name)}: {json.dumps(value)}" for name, value in variables.items()]
     body = "{\n" + ",\n".join(lines) + "\n}\n"
-    kind = ("Content-Type", "application/json; charset=utf-8")
-    return HttpResponse(200, body.encode(), [kind])
+    content_type = ("Content-Type", "application/json; charset=utf-8")
+    return HttpResponse(200, body.encode(), [content_type])
 
 
-def _raft(server: Server) -> dict[str, Any]:
+def _get_raft_status(server: Server) -> dict[str, Any]:
     raft = server.consensus.raft
     return {
         "id": f"{server.id:x}",
@@ -53,9 +55,9 @@ def _raft(server: Server) -> dict[str, Any]:
     }
 
 
-def _memory() -> dict[str, int]:
+def _get_memory_stats() -> dict[str, int]:
     """Return Python's equivalents of Go's ``memstats``, under Go's names."""
-    used = resource.getrusage(resource.RUSAGE_SELF)
+    usage = resource.getrusage(resource.RUSAGE_SELF)
     collections = [generation["collections"] for generation in gc.get_stats()]
     unit = 1 if sys.platform == "darwin" else 1024  # of ru_maxrss, in bytes
-    return {"MaxResident": used.ru_maxrss * unit, "NumGC": sum(collections)}
+    return {"MaxResident": usage.ru_maxrss * unit, "NumGC": sum(collections)}

@@ -6,100 +6,105 @@ from __future__ import annotations
 from os.path import basename
 
 from kvorum.common import buildinfo
-from kvorum.common.config.gates import GATES
+from kvorum.common.config.gates import FEATURE_GATES
 from kvorum.common.instruments import Samples
-from kvorum.common.telemetry import Telemetry
-from kvorum.member.alarm import alarm_name
-from kvorum.member.api.http.metrics import fds_used, system_limit
+from kvorum.common.telemetry import MemberMetrics
+from kvorum.member.alarm import get_alarm_name
+from kvorum.member.api.http.metrics import count_open_fds, get_soft_rlimit
 from kvorum.member.server.server import Server
 from kvorum.version import ETCD_VERSION
 
 
-def follow_server(telemetry: Telemetry, server: Server) -> None:
+def bind_server_metrics(telemetry: MemberMetrics, server: Server) -> None:
     """Connect the metrics to the server's values. Calling this again has no effect."""
-    _follow_consensus(telemetry, server)
-    _follow_identity(telemetry, server)
-    _follow_store(telemetry, server)
-    _follow_disk(telemetry, server)
+    _bind_consensus_metrics(telemetry, server)
+    _bind_status_metrics(telemetry, server)
+    _bind_store_metrics(telemetry, server)
+    _bind_disk_metrics(telemetry, server)
 
 
-def _follow_consensus(telemetry: Telemetry, server: Server) -> None:
+def _bind_consensus_metrics(telemetry: MemberMetrics, server: Server) -> None:
     metrics, consensus = telemetry.server, server.consensus
     raft, reads, proposer = consensus.raft, consensus.reads, consensus.proposer
-    metrics.has_leader.follow(lambda: 1 if raft.leader else 0)
-    metrics.is_leader.follow(lambda: 1 if raft.is_leader else 0)
-    metrics.committed.follow(lambda: raft.committed)
-    metrics.applied.follow(lambda: consensus.applier.index)
-    metrics.pending.follow(lambda: len(proposer.waiting))
-    metrics.failed.follow(lambda: proposer.failed)
-    metrics.slow_reads.follow(lambda: reads.slow)
-    metrics.failed_reads.follow(lambda: reads.failed)
-    telemetry.cluster.is_learner.follow(lambda: 1 if server.state.cluster.is_learner() else 0)
+    metrics.has_leader.set_function(lambda: 1 if raft.leader else 0)
+    metrics.is_leader.set_function(lambda: 1 if raft.is_leader else 0)
+    metrics.committed.set_function(lambda: raft.committed)
+    metrics.applied.set_function(lambda: consensus.applier.index)
+    metrics.pending.set_function(lambda: len(proposer.pending))
+    metrics.failed.set_function(lambda: proposer.failed)
+    metrics.slow_reads.set_function(lambda: reads.slow)
+    metrics.failed_reads.set_function(lambda: reads.failed)
+    telemetry.cluster.is_learner.set_function(lambda: 1 if server.state.cluster.is_learner() else 0)
 
 
-def _follow_identity(telemetry: Telemetry, server: Server) -> None:
+def _bind_status_metrics(telemetry: MemberMetrics, server: Server) -> None:
     metrics, cluster = telemetry.server, server.state.cluster
-    metrics.version.follow(lambda: {(ETCD_VERSION,): 1})
-    metrics.go_version.follow(lambda: {(buildinfo.language_version(),): 1})
-    metrics.id.follow(lambda: {(f"{server.id:x}",): 1})
+    metrics.version.set_function(lambda: {(ETCD_VERSION,): 1})
+    metrics.go_version.set_function(lambda: {(buildinfo.get_python_version(),): 1})
+    metrics.id.set_function(lambda: {(f"{server.id:x}",): 1})
     gates = server.config.feature_gates
-    metrics.feature_enabled.follow(
-        lambda: {(name, gate.stage): float(gates.enabled(name)) for name, gate in GATES.items()}
+    metrics.feature_enabled.set_function(
+        lambda: {
+            (name, gate.stage): float(gates.is_enabled(name))
+            for name, gate in FEATURE_GATES.items()
+        }
     )
-    metrics.fds_used.follow(fds_used)
-    metrics.fds_limit.follow(system_limit)
-    metrics.quota.follow(lambda: server.state.quota.limit)
-    telemetry.cluster.version.follow(lambda: _cluster_version(server))
-    telemetry.cluster.known_peers.follow(
+    metrics.fds_used.set_function(count_open_fds)
+    metrics.fds_limit.set_function(get_soft_rlimit)
+    metrics.quota.set_function(lambda: server.state.quota.limit)
+    telemetry.cluster.version.set_function(lambda: _sample_cluster_version(server))
+    telemetry.cluster.known_peers.set_function(
         lambda: {(f"{server.id:x}", f"{member:x}"): 1 for member in cluster.members}
     )
     seen: Samples = {}
-    metrics.alarms.follow(lambda: _alarms(server, seen))
+    metrics.alarms.set_function(lambda: _sample_alarms(server, seen))
 
 
-def _cluster_version(server: Server) -> Samples:
+def _sample_cluster_version(server: Server) -> Samples:
     """Return the cluster's version as major.minor, or nothing until a leader has set it."""
     version = server.state.cluster.version
     return {(version.rpartition(".")[0],): 1} if version else {}
 
 
-def _alarms(server: Server, seen: Samples) -> Samples:
+def _sample_alarms(server: Server, seen: Samples) -> Samples:
     """Return 1 for each active alarm, and 0 for each alarm that was active at an earlier scrape. If
     such a line disappeared, the member would seem to be down."""
     for labels in seen:
         seen[labels] = 0
     for alarm in server.state.alarms.get():
-        seen[f"{alarm.memberID:x}", alarm_name(alarm.alarm)] = 1
+        seen[f"{alarm.memberID:x}", get_alarm_name(alarm.alarm)] = 1
     return seen
 
 
-def _follow_store(telemetry: Telemetry, server: Server) -> None:
+def _bind_store_metrics(telemetry: MemberMetrics, server: Server) -> None:
     metrics, store, backend = telemetry.mvcc, server.state.store, server.state.backend
-    metrics.keys.follow(lambda: len(store.index))
-    metrics.revision.follow(lambda: store.rev)
-    metrics.puts.follow(lambda: store.operations.puts)
-    metrics.put_bytes.follow(lambda: store.operations.put_bytes)
-    metrics.deletes.follow(lambda: store.operations.deletes)
-    metrics.txns.follow(lambda: store.operations.txns)
-    metrics.compact_revision.follow(lambda: store.compact_rev)
-    metrics.db_size.follow(backend.size)
-    metrics.db_in_use.follow(backend.size_in_use)
-    metrics.read_txns.follow(lambda: backend.database.views)
-    telemetry.disk.defragging.follow(lambda: 1 if backend.defragmenting else 0)
+    metrics.keys.set_function(lambda: len(store.index))
+    metrics.revision.set_function(lambda: store.rev)
+    metrics.puts.set_function(lambda: store.operations.puts)
+    metrics.put_bytes.set_function(lambda: store.operations.put_bytes)
+    metrics.deletes.set_function(lambda: store.operations.deletes)
+    metrics.txns.set_function(lambda: store.operations.txns)
+    metrics.compact_revision.set_function(lambda: store.compact_rev)
+    metrics.db_size.set_function(backend.size)
+    metrics.db_in_use.set_function(backend.size_in_use)
+    metrics.read_txns.set_function(lambda: backend.database.view_count)
+    telemetry.disk.defragging.set_function(lambda: 1 if backend.is_defragmenting else 0)
 
 
-def _follow_disk(telemetry: Telemetry, server: Server) -> None:
+def _bind_disk_metrics(telemetry: MemberMetrics, server: Server) -> None:
     """Values that require reading from disk are read outside the event loop. So each scrape returns
     what the previous one requested."""
     metrics = telemetry.server
 
-    def free() -> Samples:
-        facts = server.disk
-        facts.begin()
-        return {} if facts.space is None else {(): facts.space.free}
+    def sample_free_space() -> Samples:
+        stats = server.disk
+        stats.start_refresh()
+        return {} if stats.space is None else {(): stats.space.free}
 
-    metrics.disk_free.follow(free)
+    metrics.disk_free.set_function(sample_free_space)
     # Anyone can read the metrics, so they do not reveal the directories of files.
-    metrics.certificate_ends.follow(
-        lambda: {(one.use, basename(one.file)): one.ends / 1000 for one in server.disk.certificates}
+    metrics.certificate_expiry.set_function(
+        lambda: {
+            (cert.use, basename(cert.file)): cert.ends / 1000 for cert in server.disk.certificates
+        }
     )

@@ -5,24 +5,29 @@ from __future__ import annotations
 from typing import Final
 from urllib.parse import parse_qs
 
-from kvorum.common.h2.server.http import HttpHandler, HttpRequest, HttpResult, method_not_allowed
+from kvorum.common.h2.server.http import (
+    HttpHandler,
+    HttpRequest,
+    HttpResult,
+    method_not_allowed_response,
+)
 
-PLAIN_TEXT: Final = ("Content-Type", "text/plain; charset=utf-8")
+TEXT_CONTENT_TYPE: Final = ("Content-Type", "text/plain; charset=utf-8")
 MAX_QUERY_FIELDS: Final = 100
 
 
-def only_get(handler: HttpHandler) -> HttpHandler:
+def require_get_method(handler: HttpHandler) -> HttpHandler:
     """Wrap a handler so that methods other than GET return 405. As in etcd, this includes HEAD."""
 
-    def check(request: HttpRequest) -> HttpResult:
+    def check_method(request: HttpRequest) -> HttpResult:
         if request.method != "GET":
-            return method_not_allowed("GET")
+            return method_not_allowed_response("GET")
         return handler(request)
 
-    return check
+    return check_method
 
 
-def query_of(request: HttpRequest) -> dict[str, list[str]]:
+def parse_query(request: HttpRequest) -> dict[str, list[str]]:
     """Return the query parameters, including those without a value. The result is empty if there
     are too many."""
     try:

@@ -18,96 +18,105 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.common.h2.server.http import HttpRequest, HttpResponse, accepts_gzip
-from kvorum.common.instruments import Counter, Family, Histogram, Registry
-from kvorum.common.process import resident_bytes, stat_fields
-from kvorum.common.telemetry import Telemetry
-from kvorum.member.api.http.kit import query_of
+from kvorum.common.instruments import Counter, Histogram, MetricFamily, MetricRegistry
+from kvorum.common.process import read_proc_stat, read_resident_bytes
+from kvorum.common.telemetry import MemberMetrics
+from kvorum.member.api.http.kit import parse_query
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores"
-COMPRESSION: Final = 1
+COMPRESSION_LEVEL: Final = 1
 """zlib's fastest level. It compresses 160 KB in 0.3 ms to one fifteenth of the size."""
-GZIP: Final = 31
+GZIP_WBITS: Final = 31
 """zlib's ``wbits`` value for the gzip format."""
-Child = Counter | Histogram
+ChildMetric = Counter | Histogram
 
 
-class Exposition:
+class PrometheusTextRenderer:
     """Renders registries as text. The parts of lines that do not change between scrapes are
     cached."""
 
-    def __init__(self, registries: Iterable[Registry]) -> None:
+    def __init__(self, registries: Iterable[MetricRegistry]) -> None:
         self._registries = tuple(registries)
-        self._rows: dict[str, tuple[int, list[tuple[list[str], Child]]]] = {}
+        self._row_cache: dict[str, tuple[int, list[tuple[list[str], ChildMetric]]]] = {}
 
-    def render(self, only: Collection[str] = ()) -> bytes:
-        """Return the registries in text format 0.0.4. With `only`, return just the families or
+    def render(self, names: Collection[str] = ()) -> bytes:
+        """Return the registries in text format 0.0.4. With `names`, return just the families or
         samples with these names."""
         families = [family for registry in self._registries for family in registry]
         families.sort(key=lambda family: family.name)
         lines: list[str] = []
         for family in families:
-            if not only or not set(only).isdisjoint(_sample_names(family)):
+            if not names or not set(names).isdisjoint(_get_sample_names(family)):
                 self._render_family(family, lines)
         return "".join(lines).encode()
 
-    def _render_family(self, family: Family[Any], lines: list[str]) -> None:
+    def _render_family(self, family: MetricFamily[Any], lines: list[str]) -> None:
         # This must come first, because it may add metrics, which changes ``generation``.
         family.refresh()
-        known = self._rows.get(family.name)
-        if known is None or known[0] != family.generation:
-            known = self._rows[family.name] = (family.generation, _rows(family))
-        rows = known[1]
+        cached = self._row_cache.get(family.name)
+        if cached is None or cached[0] != family.generation:
+            cached = self._row_cache[family.name] = (family.generation, _build_metric_rows(family))
+        rows = cached[1]
         if not rows:
             return
         lines.append(f"# HELP {family.name} {_escape_help(family.help)}\n")
         lines.append(f"# TYPE {family.name} {family.kind}\n")
-        for heads, child in rows:
+        for prefixes, child in rows:
             if isinstance(child, Histogram):
-                _render_histogram(heads, child, lines)
+                _render_histogram(prefixes, child, lines)
             else:
-                lines.append(f"{heads[0]}{render_number(child.read())}\n")
+                lines.append(f"{prefixes[0]}{format_sample_value(child.read())}\n")
 
 
-def _rows(family: Family[Any]) -> list[tuple[list[str], Child]]:
+def _build_metric_rows(family: MetricFamily[Any]) -> list[tuple[list[str], ChildMetric]]:
     children = sorted(family.children(), key=lambda item: item[0])
-    return [(_heads(family, labels, child), child) for labels, child in children]
+    return [(_build_sample_prefixes(family, labels, child), child) for labels, child in children]
 
 
-def _sample_names(family: Family[Any]) -> tuple[str, ...]:
+def _get_sample_names(family: MetricFamily[Any]) -> tuple[str, ...]:
     name = family.name
     if family.kind == "histogram":
         return (name, f"{name}_bucket", f"{name}_sum", f"{name}_count")
     return (name,)
 
 
-def _heads(family: Family[Any], labels: tuple[str, ...], child: Child) -> list[str]:
+def _build_sample_prefixes(
+    family: MetricFamily[Any], labels: tuple[str, ...], child: ChildMetric
+) -> list[str]:
     """Return the text before each number of a metric: one for a counter or gauge. A histogram has
     one for each bucket, the sum and the count. As in Go's library, labels are sorted by name, and
     ``le`` comes last."""
-    named = sorted(zip(family.labels, labels, strict=True))
-    pairs = [f'{name}="{_escape_label(value)}"' for name, value in named]
+    sorted_labels = sorted(zip(family.labels, labels, strict=True))
+    pairs = [f'{name}="{_escape_label(value)}"' for name, value in sorted_labels]
     if not isinstance(child, Histogram):
-        return [_head(family.name, pairs)]
-    bounds = [*map(go_float, child.bounds), "+Inf"]
-    heads = [_head(f"{family.name}_bucket", [*pairs, f'le="{bound}"']) for bound in bounds]
-    return [*heads, _head(f"{family.name}_sum", pairs), _head(f"{family.name}_count", pairs)]
+        return [_format_sample_prefix(family.name, pairs)]
+    bounds = [*map(format_go_float, child.bounds), "+Inf"]
+    prefixes = [
+        _format_sample_prefix(f"{family.name}_bucket", [*pairs, f'le="{bound}"'])
+        for bound in bounds
+    ]
+    return [
+        *prefixes,
+        _format_sample_prefix(f"{family.name}_sum", pairs),
+        _format_sample_prefix(f"{family.name}_count", pairs),
+    ]
 
 
-def _head(name: str, pairs: list[str]) -> str:
+def _format_sample_prefix(name: str, pairs: list[str]) -> str:
     return f"{name}{{{','.join(pairs)}}} " if pairs else f"{name} "
 
 
-def _render_histogram(heads: list[str], child: Histogram, lines: list[str]) -> None:
+def _render_histogram(prefixes: list[str], child: Histogram, lines: list[str]) -> None:
     total = 0
-    for head, count in zip(heads, child.counts, strict=False):
+    for prefix, count in zip(prefixes, child.counts, strict=False):
         # In Prometheus' format, each bucket includes the previous ones.
         total += count
-        lines.append(f"{head}{total}\n")
-    lines.append(f"{heads[-2]}{render_number(child.sum)}\n")
-    lines.append(f"{heads[-1]}{total}\n")
+        lines.append(f"{prefix}{total}\n")
+    lines.append(f"{prefixes[-2]}{format_sample_value(child.sum)}\n")
+    lines.append(f"{prefixes[-1]}{total}\n")
 
 
 def _escape_help(text: str) -> str:
@@ -118,7 +127,7 @@ def _escape_label(text: str) -> str:
     return _escape_help(text).replace('"', r"\"")
 
 
-def render_number(value: float) -> str:
+def format_sample_value(value: float) -> str:
     if isinstance(value, int):
         return str(value)
     if value.is_integer() and abs(value) < 1e15:
@@ -130,7 +139,7 @@ def render_number(value: float) -> str:
     return repr(value)
 
 
-def go_float(value: float) -> str:
+def format_go_float(value: float) -> str:
     """Format a number like Go's ``%g``, with an exponent from a million on. Prometheus treats the
     label ``le`` as text, so it must match etcd's exactly."""
     # Imported at the first scrape, for a faster start.
@@ -147,32 +156,36 @@ def go_float(value: float) -> str:
     return f"{mantissa}e{power:+03d}"
 
 
-class MetricsPage:
+class MetricsHandler:
     """Serves /metrics for any HTTP method, compressed if the client accepts that. As in other
     Prometheus libraries, ``name[]`` in the query selects families."""
 
-    def __init__(self, telemetry: Telemetry) -> None:
-        pages = Registry()
-        requests = pages.counters(
+    def __init__(self, telemetry: MemberMetrics) -> None:
+        registry = MetricRegistry()
+        requests = registry.counter_family(
             "promhttp_metric_handler_requests_total", "Scrapes by status code.", "code"
         )
         # As with Go's library, all three lines exist from the first scrape on.
-        self._answered, _, _ = (requests.with_labels(code) for code in ("200", "500", "503"))
-        pages.gauge("promhttp_metric_handler_requests_in_flight", "Scrapes being served.")
-        self._exposition = Exposition([telemetry.registry, process_registry(), pages])
+        self._successful_scrapes, _, _ = (
+            requests.with_labels(code) for code in ("200", "500", "503")
+        )
+        registry.gauge("promhttp_metric_handler_requests_in_flight", "Scrapes being served.")
+        self._renderer = PrometheusTextRenderer(
+            [telemetry.registry, build_process_metrics(), registry]
+        )
 
     def handle(self, request: HttpRequest) -> HttpResponse:
-        only = query_of(request).get("name[]", [])
-        body = self._exposition.render(only)
-        self._answered.value += 1
+        names = parse_query(request).get("name[]", [])
+        body = self._renderer.render(names)
+        self._successful_scrapes.value += 1
         headers = [("Content-Type", CONTENT_TYPE)]
         if accepts_gzip(request.header("accept-encoding")):
             headers.append(("Content-Encoding", "gzip"))
-            body = zlib.compress(body, COMPRESSION, GZIP)
+            body = zlib.compress(body, COMPRESSION_LEVEL, GZIP_WBITS)
         return HttpResponse(200, body, headers)
 
 
-class TelemetryCollector:
+class PrometheusCollector:
     """Adds a member's metrics to the prometheus-client registry of the program that embeds it.
 
     Example::
@@ -180,7 +193,7 @@ class TelemetryCollector:
         prometheus_client.REGISTRY.register(TelemetryCollector(member.telemetry.registry))
     """
 
-    def __init__(self, registry: Registry) -> None:
+    def __init__(self, registry: MetricRegistry) -> None:
         self._registry = registry
 
     def collect(self) -> Iterator[Metric]:
@@ -190,45 +203,54 @@ class TelemetryCollector:
             family.refresh()
             metric = Metric(family.name, family.help, family.kind)
             for labels, child in family.children():
-                named = dict(zip(family.labels, labels, strict=True))
+                label_values = dict(zip(family.labels, labels, strict=True))
                 if isinstance(child, Histogram):
-                    _add_histogram(metric, family.name, named, child)
+                    _add_histogram(metric, family.name, label_values, child)
                 else:
-                    metric.add_sample(family.name, named, child.read())
+                    metric.add_sample(family.name, label_values, child.read())
             yield metric
 
 
 def _add_histogram(metric: Metric, name: str, labels: dict[str, str], child: Histogram) -> None:
     total = 0
-    for bound, count in zip([*map(go_float, child.bounds), "+Inf"], child.counts, strict=True):
+    for bound, count in zip(
+        [*map(format_go_float, child.bounds), "+Inf"], child.counts, strict=True
+    ):
         total += count
         metric.add_sample(f"{name}_bucket", {**labels, "le": bound}, total)
     metric.add_sample(f"{name}_sum", labels, child.sum)
     metric.add_sample(f"{name}_count", labels, total)
 
 
-def process_registry() -> Registry:
+def build_process_metrics() -> MetricRegistry:
     """Return the metrics that Prometheus' Go library has for every process, as far as Linux
     provides them."""
-    registry = Registry()
-    add = registry.sampled
+    registry = MetricRegistry()
+    add = registry.register_callback_metric
     add("counter", "process_cpu_seconds_total", "CPU time, user and system.", time.process_time)
-    add("gauge", "process_max_fds", "Limit of open file descriptors.", system_limit)
-    add("gauge", "process_open_fds", "Open file descriptors.", fds_used)
-    add("gauge", "process_resident_memory_bytes", "Memory in use.", resident_bytes)
-    add("gauge", "process_virtual_memory_bytes", "Address space in use.", _virtual_bytes)
-    most = partial(system_limit, resource.RLIMIT_AS)
-    add("gauge", "process_virtual_memory_max_bytes", "Limit of address space.", most)
+    add("gauge", "process_max_fds", "Limit of open file descriptors.", get_soft_rlimit)
+    add("gauge", "process_open_fds", "Open file descriptors.", count_open_fds)
+    add("gauge", "process_resident_memory_bytes", "Memory in use.", read_resident_bytes)
+    add(
+        "gauge", "process_virtual_memory_bytes", "Address space in use.", _read_virtual_memory_bytes
+    )
+    get_max_bytes = partial(get_soft_rlimit, resource.RLIMIT_AS)
+    add("gauge", "process_virtual_memory_max_bytes", "Limit of address space.", get_max_bytes)
     # Computed once, because it would change slightly whenever the system clock is adjusted.
-    started = _start_time()
-    add("gauge", "process_start_time_seconds", "Unix time of the start.", lambda: started)
-    for way, field in (("receive", "InOctets"), ("transmit", "OutOctets")):
-        text = f"Bytes over the network ({way}), of all processes in this network namespace."
-        add("counter", f"process_network_{way}_bytes_total", text, _network_bytes(field))
+    started_at = _get_process_start_time()
+    add("gauge", "process_start_time_seconds", "Unix time of the start.", lambda: started_at)
+    for direction, field in (("receive", "InOctets"), ("transmit", "OutOctets")):
+        text = f"Bytes over the network ({direction}), of all processes in this network namespace."
+        add(
+            "counter",
+            f"process_network_{direction}_bytes_total",
+            text,
+            _make_network_bytes_reader(field),
+        )
     return registry
 
 
-def fds_used() -> float:
+def count_open_fds() -> float:
     try:
         # Listing the directory opens another descriptor.
         return len(os.listdir("/proc/self/fd")) - 1
@@ -236,21 +258,21 @@ def fds_used() -> float:
         return 0
 
 
-def system_limit(which: int = resource.RLIMIT_NOFILE) -> float:
+def get_soft_rlimit(resource_id: int = resource.RLIMIT_NOFILE) -> float:
     """Return the system's limit for this process, by default the limit of open files."""
-    soft = resource.getrlimit(which)[0]
+    soft = resource.getrlimit(resource_id)[0]
     return float("inf") if soft == resource.RLIM_INFINITY else soft
 
 
-def _virtual_bytes() -> float:
-    stat = stat_fields()
+def _read_virtual_memory_bytes() -> float:
+    stat = read_proc_stat()
     return int(stat[20]) if stat else 0  # vsize in proc(5)
 
 
-def _start_time() -> float:
+def _get_process_start_time() -> float:
     """Return the Unix time at which this process started: the boot time plus the clock ticks until
     the start. If Linux does not provide them, return the current time."""
-    stat = stat_fields()
+    stat = read_proc_stat()
     if sys.platform != "linux" or not stat:
         return time.time()
     boot = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
@@ -258,7 +280,7 @@ def _start_time() -> float:
     return round(boot + int(stat[19]) / os.sysconf("SC_CLK_TCK"), 2)
 
 
-def _network_bytes(field: str) -> Callable[[], float]:
+def _make_network_bytes_reader(field: str) -> Callable[[], float]:
     def read() -> float:
         try:
             # Two lines start with "IpExt:". The first has the names, and the second their values.

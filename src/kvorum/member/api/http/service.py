@@ -11,29 +11,29 @@ from typing import Final
 
 from kvorum.common.config import ServerConfig
 from kvorum.common.h2.server.http import (
+    DeferredHttpResponse,
     Headers,
     HttpHandler,
     HttpRequest,
     HttpResponse,
     HttpResult,
-    LaterResponse,
-    not_found,
+    not_found_response,
     text_response,
 )
-from kvorum.common.h2.server.paths import matched, redirected
+from kvorum.common.h2.server.paths import decode_path_for_routing, redirect_to_clean_path
 from kvorum.common.log import get_logger
-from kvorum.common.telemetry import Telemetry
-from kvorum.member.api.http.debug import debug_routes
-from kvorum.member.api.http.gauges import follow_server
-from kvorum.member.api.http.health import HealthChecks
-from kvorum.member.api.http.kit import only_get
-from kvorum.member.api.http.metrics import MetricsPage
-from kvorum.member.api.methods import current_path
-from kvorum.member.api.origins import OwnPages, as_named, as_sent
-from kvorum.member.server.cluster.versions import versions_document
+from kvorum.common.telemetry import MemberMetrics
+from kvorum.member.api.http.debug import build_debug_routes
+from kvorum.member.api.http.gauges import bind_server_metrics
+from kvorum.member.api.http.health import HealthCheckHandler
+from kvorum.member.api.http.kit import require_get_method
+from kvorum.member.api.http.metrics import MetricsHandler
+from kvorum.member.api.methods import rewrite_v3beta_path
+from kvorum.member.api.origins import SameOriginChecker, strip_default_port, to_cors_flag_value
+from kvorum.member.server.cluster.versions import encode_version_response
 from kvorum.member.server.server import Server
 
-DASHBOARD: Final = "/ui/"
+DASHBOARD_PREFIX: Final = "/ui/"
 
 lg = get_logger(__name__)
 
@@ -42,22 +42,25 @@ class HttpService:
     """Serves HTTP requests: `handle` for client listeners, and `handle_metrics` for metrics
     listeners. The latter check neither host nor origin, and serve fewer paths."""
 
-    def __init__(self, server: Server, telemetry: Telemetry) -> None:
+    def __init__(self, server: Server, telemetry: MemberMetrics) -> None:
         self._server = server
-        self._access = AccessControl(server.config)
-        follow_server(telemetry, server)
-        health = HealthChecks(server, telemetry.health)
-        page = MetricsPage(telemetry)
-        self._observing: dict[str, HttpHandler] = {"/metrics": page.handle, **health.routes()}
+        self._access = HostOriginPolicy(server.config)
+        bind_server_metrics(telemetry, server)
+        health = HealthCheckHandler(server, telemetry.health)
+        metrics = MetricsHandler(telemetry)
+        self._monitoring_routes: dict[str, HttpHandler] = {
+            "/metrics": metrics.handle,
+            **health.build_routes(),
+        }
         self._routes: dict[str, HttpHandler] = {
-            **self._observing,
-            "/version": only_get(self._version),
-            **debug_routes(server),
+            **self._monitoring_routes,
+            "/version": require_get_method(self._handle_version),
+            **build_debug_routes(server),
         }
         self._mounted: list[tuple[str, HttpHandler]] = []
         # Without the gateway, the page could not load any data.
         if server.config.ui != "off" and server.config.enable_grpc_gateway:
-            self.mount(DASHBOARD, server.insight.show)
+            self.mount(DASHBOARD_PREFIX, server.insight.serve_dashboard_file)
 
     def mount(self, prefix: str, handler: HttpHandler) -> None:
         """Use `handler` for all paths below `prefix` that have no handler yet. The prefix must end
@@ -71,29 +74,33 @@ class HttpService:
         # so that the browser allows the page to send requests here (DNS rebinding). These requests
         # still contain the attacker's host name. TLS prevents this attack in itself.
         if self._access.checks_hosts and not request.secure:
-            host = host_name(request.header("host"))
-            if not self._access.takes_host(host):
+            host = parse_host_header(request.header("host"))
+            if not self._access.is_host_allowed(host):
                 lg.warn("rejecting HTTP request to prevent DNS rebinding attacks", host=host)
-                return text_response(421, _UNKNOWN_HOST.format(host=host))
+                return text_response(421, _UNKNOWN_HOST_MESSAGE.format(host=host))
         origin = request.header("origin")
-        if origin and not self._access.takes_page(request):
-            return text_response(403, self._access.refusal(request))
-        cors = self._access.cors_headers(origin)
+        if origin and not self._access.is_origin_allowed(request):
+            return text_response(403, self._access.format_origin_error(request))
+        cors = self._access.get_cors_headers(origin)
         # A CORS preflight request. As in etcd, the response is the same for all paths.
         if request.method == "OPTIONS":
             return HttpResponse(200, headers=cors)
-        request.path = current_path(request.path)
-        return _with_headers(self._find(request.path)(request), cors)
+        request.path = rewrite_v3beta_path(request.path)
+        return _add_response_headers(self._route_path(request.path)(request), cors)
 
     def handle_metrics(self, request: HttpRequest) -> HttpResult:
         """Handle a request on a metrics listener."""
-        return self._observing.get(request.path, self._elsewhere)(request)
+        return self._monitoring_routes.get(request.path, self._handle_unknown_path)(request)
 
-    def _find(self, path: str) -> HttpHandler:
+    def _route_path(self, path: str) -> HttpHandler:
         # Almost all paths are already normalized.
-        return self._at(path) or self._at(matched(path)) or self._elsewhere
+        return (
+            self._find_handler(path)
+            or self._find_handler(decode_path_for_routing(path))
+            or self._handle_unknown_path
+        )
 
-    def _at(self, path: str) -> HttpHandler | None:
+    def _find_handler(self, path: str) -> HttpHandler | None:
         handler = self._routes.get(path)
         if handler is not None:
             return handler
@@ -102,37 +109,37 @@ class HttpService:
                 return mounted
         return None
 
-    def _elsewhere(self, request: HttpRequest) -> HttpResult:
+    def _handle_unknown_path(self, request: HttpRequest) -> HttpResult:
         """Handle a path without a handler: redirect if its normalized form has one, or else return
         404."""
-        folders = [prefix for prefix, _ in self._mounted]
-        return redirected(request, folders) or not_found()
+        prefixes = [prefix for prefix, _ in self._mounted]
+        return redirect_to_clean_path(request, prefixes) or not_found_response()
 
-    def _version(self, request: HttpRequest) -> HttpResponse:
+    def _handle_version(self, request: HttpRequest) -> HttpResponse:
         server = self._server
-        body = versions_document(
-            server.state.cluster.version, server.cluster_work.storage_version()
+        body = encode_version_response(
+            server.state.cluster.version, server.coordinator.storage_version()
         )
         return HttpResponse(200, body, [("Content-Type", "application/json")])
 
 
-def _with_headers(answer: HttpResult, headers: Headers) -> HttpResult:
-    if isinstance(answer, HttpResponse):
-        answer.headers = [*answer.headers, *headers]
-        return answer
-    if isinstance(answer, LaterResponse):
-        answer.add_headers(headers)
-        return answer
-    return _later_with_headers(answer, headers)
+def _add_response_headers(result: HttpResult, headers: Headers) -> HttpResult:
+    if isinstance(result, HttpResponse):
+        result.headers = [*result.headers, *headers]
+        return result
+    if isinstance(result, DeferredHttpResponse):
+        result.add_headers(headers)
+        return result
+    return _await_and_add_headers(result, headers)
 
 
-async def _later_with_headers(answer: Awaitable[HttpResponse], headers: Headers) -> HttpResponse:
-    response = await answer
+async def _await_and_add_headers(result: Awaitable[HttpResponse], headers: Headers) -> HttpResponse:
+    response = await result
     response.headers = [*response.headers, *headers]
     return response
 
 
-_UNKNOWN_HOST: Final = """\
+_UNKNOWN_HOST_MESSAGE: Final = """\
 This server does not recognize the host name in this request's Host header: {host}
 
 Either
@@ -142,14 +149,14 @@ Either
 This check protects the server from DNS rebinding attacks (CVE-2018-5702)."""
 
 
-_FOREIGN_PAGE: Final = """\
+_FORBIDDEN_ORIGIN_MESSAGE: Final = """\
 This request came from a web page at {origin}, which is not allowed to access this server.
 
 To allow it, start the member with --cors="{named}"
 
 This check prevents websites that you visit from reading and changing keys."""
 
-_UNKNOWN_NAME: Final = """\
+_UNKNOWN_ORIGIN_HOST_MESSAGE: Final = """\
 This page was loaded from {origin}, but the member does not recognize that name.
 
 If the name is yours, start the member with --cors="{named}"
@@ -159,39 +166,43 @@ Otherwise, any website could point its own name at the member, and read and chan
 (DNS rebinding)."""
 
 
-class AccessControl:
+class HostOriginPolicy:
     """Decides which web pages and host names may send requests (``--cors``, ``--host-whitelist``).
     ``*`` allows all, and so does an empty list of hosts. The member's own pages are always
     allowed."""
 
     def __init__(self, config: ServerConfig) -> None:
         origins, hosts = config.cors, config.host_whitelist
-        self._own = OwnPages(config)
+        self._same_origin = SameOriginChecker(config)
         # etcd compares origins including the port, but browsers omit the default port.
-        self._pages = frozenset((*origins, *map(as_sent, origins)))
-        self._origins = _closed_set(self._pages)
-        self._hosts = _closed_set(hosts)
+        self._listed_origins = frozenset((*origins, *map(strip_default_port, origins)))
+        self._origins = _make_allowlist(self._listed_origins)
+        self._hosts = _make_allowlist(hosts)
         self.checks_hosts = self._hosts is not None
 
-    def takes_host(self, host: str) -> bool:
+    def is_host_allowed(self, host: str) -> bool:
         return self._hosts is None or host in self._hosts
 
-    def takes_page(self, request: HttpRequest) -> bool:
+    def is_origin_allowed(self, request: HttpRequest) -> bool:
         """Whether the page that sent a request is allowed to."""
-        named = request.header("origin") in self._pages or "*" in self._pages
-        return named or self._own.has(request)
+        is_listed = request.header("origin") in self._listed_origins or "*" in self._listed_origins
+        return is_listed or self._same_origin.is_trusted_same_origin(request)
 
-    def refusal(self, request: HttpRequest) -> str:
+    def format_origin_error(self, request: HttpRequest) -> str:
         """Return the error for a page that is not allowed, with the flag that would allow it."""
-        text = _UNKNOWN_NAME if self._own.seem_to_have(request) else _FOREIGN_PAGE
+        template = (
+            _UNKNOWN_ORIGIN_HOST_MESSAGE
+            if self._same_origin.is_same_origin(request)
+            else _FORBIDDEN_ORIGIN_MESSAGE
+        )
         origin = request.header("origin")
-        return text.format(origin=origin, named=as_named(origin))
+        return template.format(origin=origin, named=to_cors_flag_value(origin))
 
-    def cors_headers(self, origin: str) -> Headers:
+    def get_cors_headers(self, origin: str) -> Headers:
         """Return the CORS headers for a request from `origin`, which is empty if the request has no
         Origin header."""
         # As in etcd, these are also sent without --cors. This does not allow anything more, because
-        # `takes_page` has already rejected requests from other pages.
+        # `is_origin_allowed` has already rejected requests from other pages.
         if self._origins is None:
             origin = "*"
         elif origin not in self._origins:
@@ -203,13 +214,13 @@ class AccessControl:
         ]
 
 
-def _closed_set(names: Collection[str]) -> frozenset[str] | None:
+def _make_allowlist(names: Collection[str]) -> frozenset[str] | None:
     """Return the names as a set, or None if all are allowed."""
-    chosen = frozenset(filter(None, names))
-    return None if not chosen or "*" in chosen else chosen
+    allowed = frozenset(filter(None, names))
+    return None if not allowed or "*" in allowed else allowed
 
 
-def host_name(host: str) -> str:
+def parse_host_header(host: str) -> str:
     """Return the host name in a Host header, without the port and without the brackets of an IPv6
     address."""
     name, colon, port = host.rpartition(":")

@@ -11,54 +11,63 @@ import time
 from collections import defaultdict
 from itertools import count
 
-from kvorum.common.pb.wire import delimited, int64_field, varint
-from kvorum.member.api.profiles.profile import Frame, Profile
+from kvorum.common.pb.wire import encode_delimited, encode_int64_field, encode_varint
+from kvorum.member.api.profiles.profile import Profile, StackFrame
 
 
-def as_pprof(profile: Profile) -> bytes:
+def encode_pprof(profile: Profile) -> bytes:
     """Return the encoded message, compressed as the format requires."""
     # Strings and functions are numbered in order of appearance. The empty string must have the
     # index 0.
-    texts: dict[str, int] = defaultdict(count(1).__next__, {"": 0})
-    frames: dict[Frame, int] = defaultdict(count(1).__next__)
+    strings: dict[str, int] = defaultdict(count(1).__next__, {"": 0})
+    frames: dict[StackFrame, int] = defaultdict(count(1).__next__)
     parts = [
-        delimited(1, _value_type(texts, profile.counted, "count")),
-        delimited(1, _value_type(texts, profile.what, profile.unit)),
+        encode_delimited(1, _encode_value_type(strings, profile.count_name, "count")),
+        encode_delimited(1, _encode_value_type(strings, profile.amount_name, profile.unit)),
     ]
     # The format requires the innermost call first. Locations are numbered from 1, because 0 means
     # none.
     for stack, values in profile.stacks.items():
-        places = b"".join(varint(frames[frame]) for frame in reversed(stack))
-        amounts = b"".join(map(varint, values))
-        parts.append(delimited(2, delimited(1, places) + delimited(2, amounts)))
+        location_ids = b"".join(encode_varint(frames[frame]) for frame in reversed(stack))
+        amounts = b"".join(map(encode_varint, values))
+        parts.append(
+            encode_delimited(2, encode_delimited(1, location_ids) + encode_delimited(2, amounts))
+        )
     for frame, number in frames.items():
-        parts += _place(texts, frame, number)
+        parts += _encode_function_location(strings, frame, number)
     if profile.period:
-        parts.append(delimited(11, _value_type(texts, profile.what, profile.unit)))
-        parts.append(int64_field(12, profile.period))
-    parts += [int64_field(13, texts[note]) for note in profile.notes]
-    parts += [delimited(6, str(text).encode("utf-8", "replace")) for text in texts]
-    length = int(profile.seconds * 1e9)
-    parts += [int64_field(9, time.time_ns() - length), int64_field(10, length)]
+        parts.append(
+            encode_delimited(11, _encode_value_type(strings, profile.amount_name, profile.unit))
+        )
+        parts.append(encode_int64_field(12, profile.period))
+    parts += [encode_int64_field(13, strings[comment]) for comment in profile.comments]
+    parts += [encode_delimited(6, str(text).encode("utf-8", "replace")) for text in strings]
+    duration_ns = int(profile.seconds * 1e9)
+    parts += [
+        encode_int64_field(9, time.time_ns() - duration_ns),
+        encode_int64_field(10, duration_ns),
+    ]
     return gzip.compress(b"".join(parts), 1)
 
 
-def _value_type(texts: dict[str, int], kind: str, unit: str) -> bytes:
-    return int64_field(1, texts[kind]) + int64_field(2, texts[unit])
+def _encode_value_type(strings: dict[str, int], kind: str, unit: str) -> bytes:
+    return encode_int64_field(1, strings[kind]) + encode_int64_field(2, strings[unit])
 
 
-def _place(texts: dict[str, int], frame: Frame, number: int) -> list[bytes]:
+def _encode_function_location(
+    strings: dict[str, int], frame: StackFrame, number: int
+) -> list[bytes]:
     """Encode a function, and its start as the only known location in it."""
-    name = texts[frame.name]
+    name = strings[frame.name]
     function = (
-        int64_field(1, number),
-        int64_field(2, name),
-        int64_field(3, name),
-        int64_field(4, texts[frame.file]),
-        int64_field(5, frame.line),
+        encode_int64_field(1, number),
+        encode_int64_field(2, name),
+        encode_int64_field(3, name),
+        encode_int64_field(4, strings[frame.file]),
+        encode_int64_field(5, frame.line),
     )
-    line = int64_field(1, number) + int64_field(2, frame.line)
+    line = encode_int64_field(1, number) + encode_int64_field(2, frame.line)
     return [
-        delimited(5, b"".join(function)),
-        delimited(4, int64_field(1, number) + delimited(4, line)),
+        encode_delimited(5, b"".join(function)),
+        encode_delimited(4, encode_int64_field(1, number) + encode_delimited(4, line)),
     ]

@@ -9,33 +9,33 @@ from google.protobuf.message import Message
 
 from kvorum.common import errors
 from kvorum.common.errors import EtcdError
-from kvorum.common.h2.server import Call
-from kvorum.common.h2.server.budget import SMALL
+from kvorum.common.h2.server import ServerCall
+from kvorum.common.h2.server.budget import GUARANTEED_BYTES
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.rounds import client_of
-from kvorum.member.api.rpc.unary import answer_while_wanted
-from kvorum.member.server.consensus.proposer import fail
-from kvorum.member.server.consensus.reads import Run
+from kvorum.common.rounds import identify_client
+from kvorum.member.api.rpc.unary import spawn_cancelable_handler
+from kvorum.member.server.consensus.proposer import send_error
+from kvorum.member.server.consensus.reads import ReadHandler
 from kvorum.member.server.server import Server
 
 
-class _Question:
+class _AuthReadCaller:
     """The caller of a read that etcd sends through the log. If the read times out, it fails with
     the same error as a request that goes through the log."""
 
-    def __init__(self, server: Server, call: Call) -> None:
+    def __init__(self, server: Server, call: ServerCall) -> None:
         self.principal = call.principal
-        self.conn = client_of(call)
+        self.conn = identify_client(call)
         self._server = server
         self._call = call
-        self._started = server.loop.time()
+        self._started_at = server.loop.time()
 
     def reply(self, message: bytes) -> None:
         self._call.reply(message)
 
     def fail(self, code: int, message: str) -> None:
         if message == errors.Timeout.message:
-            fail(self._call, self._server.peers.blame.late(self._started))
+            send_error(self._call, self._server.peers.timeout_classifier.classify(self._started_at))
         else:
             self._call.fail(code, message)
 
@@ -52,123 +52,127 @@ class AuthService:
         self._server = server
         self._auth = server.state.auth
         self._permissions = server.state.permissions
-        self._callers = server.users.callers
+        self._authenticator = server.authn.authenticator
         self._proposer = server.consensus.proposer
 
     # Requests that go through the log unchanged
 
-    def auth_enable(self, call: Call, request: pb.AuthEnableRequest) -> None:
+    def auth_enable(self, call: ServerCall, request: pb.AuthEnableRequest) -> None:
         self._proposer.propose("auth_enable", request, call)
 
-    def auth_disable(self, call: Call, request: pb.AuthDisableRequest) -> None:
+    def auth_disable(self, call: ServerCall, request: pb.AuthDisableRequest) -> None:
         self._proposer.propose("auth_disable", request, call)
 
-    def user_delete(self, call: Call, request: pb.AuthUserDeleteRequest) -> None:
+    def user_delete(self, call: ServerCall, request: pb.AuthUserDeleteRequest) -> None:
         self._proposer.propose("auth_user_delete", request, call)
 
-    def user_grant_role(self, call: Call, request: pb.AuthUserGrantRoleRequest) -> None:
+    def user_grant_role(self, call: ServerCall, request: pb.AuthUserGrantRoleRequest) -> None:
         self._proposer.propose("auth_user_grant_role", request, call)
 
-    def user_revoke_role(self, call: Call, request: pb.AuthUserRevokeRoleRequest) -> None:
+    def user_revoke_role(self, call: ServerCall, request: pb.AuthUserRevokeRoleRequest) -> None:
         self._proposer.propose("auth_user_revoke_role", request, call)
 
-    def role_add(self, call: Call, request: pb.AuthRoleAddRequest) -> None:
+    def role_add(self, call: ServerCall, request: pb.AuthRoleAddRequest) -> None:
         self._proposer.propose("auth_role_add", request, call)
 
-    def role_delete(self, call: Call, request: pb.AuthRoleDeleteRequest) -> None:
+    def role_delete(self, call: ServerCall, request: pb.AuthRoleDeleteRequest) -> None:
         self._proposer.propose("auth_role_delete", request, call)
 
-    def role_grant_permission(self, call: Call, request: pb.AuthRoleGrantPermissionRequest) -> None:
+    def role_grant_permission(
+        self, call: ServerCall, request: pb.AuthRoleGrantPermissionRequest
+    ) -> None:
         self._proposer.propose("auth_role_grant_permission", request, call)
 
     def role_revoke_permission(
-        self, call: Call, request: pb.AuthRoleRevokePermissionRequest
+        self, call: ServerCall, request: pb.AuthRoleRevokePermissionRequest
     ) -> None:
         self._proposer.propose("auth_role_revoke_permission", request, call)
 
     # Passwords
 
-    def authenticate(self, call: Call, request: pb.AuthenticateRequest) -> None:
+    def authenticate(self, call: ServerCall, request: pb.AuthenticateRequest) -> None:
         # Checking a password is slow by design (bcrypt), so it is skipped if the client has
         # disconnected.
-        call.retain_request(may_refuse=request.ByteSize() > SMALL)
-        answer_while_wanted(self._server.tasks, call, self._authenticate(call, request))
+        call.retain_request(may_refuse=request.ByteSize() > GUARANTEED_BYTES)
+        spawn_cancelable_handler(self._server.tasks, call, self._authenticate(call, request))
 
-    async def _authenticate(self, call: Call, request: pb.AuthenticateRequest) -> None:
-        logins = self._server.users.logins
-        call.reply(await logins.log_in(request.name, request.password, client_of(call)))
+    async def _authenticate(self, call: ServerCall, request: pb.AuthenticateRequest) -> None:
+        logins = self._server.authn.logins
+        call.reply(await logins.log_in(request.name, request.password, identify_client(call)))
 
-    async def user_add(self, call: Call, request: pb.AuthUserAddRequest) -> None:
+    async def user_add(self, call: ServerCall, request: pb.AuthUserAddRequest) -> None:
         if not request.options.no_password:
-            await self._hash(call, "auth_user_add", request)
+            await self._hash_password(call, "auth_user_add", request)
         self._proposer.propose("auth_user_add", request, call)
 
     async def user_change_password(
-        self, call: Call, request: pb.AuthUserChangePasswordRequest
+        self, call: ServerCall, request: pb.AuthUserChangePasswordRequest
     ) -> None:
         if request.password:
-            await self._hash(call, "auth_user_change_password", request)
+            await self._hash_password(call, "auth_user_change_password", request)
         self._proposer.propose("auth_user_change_password", request, call)
 
-    async def _hash(self, call: Call, kind: str, request: Any) -> None:
+    async def _hash_password(self, call: ServerCall, kind: str, request: Any) -> None:
         """Hash the password in a thread, before the request goes into the log, which must never
         contain passwords in plain text."""
-        logins = self._server.users.logins
-        await logins.replace_password(kind, request, call.principal, client_of(call))
+        logins = self._server.authn.logins
+        await logins.hash_request_password(kind, request, call.principal, identify_client(call))
 
     # Reads
 
-    def auth_status(self, call: Call, request: pb.AuthStatusRequest) -> None:
+    def auth_status(self, call: ServerCall, request: pb.AuthStatusRequest) -> None:
         # As in etcd, an invalid token causes an error here, although the method does not require
         # one.
-        self._callers.recognize(call)
-        self._ask(self._send_status, request, call)
+        self._authenticator.authenticate(call)
+        self._read_linearizable(self._send_status, request, call)
 
     def _send_status(self, request: Any, call: Any) -> None:
         auth = self._auth
-        answer = pb.AuthStatusResponse(enabled=auth.enabled, authRevision=auth.revision)
-        self._server.state.reply(call, answer)
+        response = pb.AuthStatusResponse(enabled=auth.enabled, authRevision=auth.revision)
+        self._server.state.reply(call, response)
 
-    def _ask(self, run: Run, request: Any, call: Call) -> None:
-        """Call ``run`` once this member's state is up to date."""
-        question = _Question(self._server, call)
-        self._server.consensus.reads.read(lambda *_: run(request, call), request, question)
+    def _read_linearizable(self, callback: ReadHandler, request: Any, call: ServerCall) -> None:
+        """Call ``callback`` once this member's state is up to date."""
+        caller = _AuthReadCaller(self._server, call)
+        self._server.consensus.reads.read(lambda *_: callback(request, call), request, caller)
 
-    def user_get(self, call: Call, request: pb.AuthUserGetRequest) -> None:
-        self._read("auth_user_get", self._user, request, call)
+    def user_get(self, call: ServerCall, request: pb.AuthUserGetRequest) -> None:
+        self._serve_authorized_read("auth_user_get", self._get_user, request, call)
 
-    def user_list(self, call: Call, request: pb.AuthUserListRequest) -> None:
-        self._read("auth_user_list", self._users, request, call)
+    def user_list(self, call: ServerCall, request: pb.AuthUserListRequest) -> None:
+        self._serve_authorized_read("auth_user_list", self._list_users, request, call)
 
-    def role_get(self, call: Call, request: pb.AuthRoleGetRequest) -> None:
-        self._read("auth_role_get", self._role, request, call)
+    def role_get(self, call: ServerCall, request: pb.AuthRoleGetRequest) -> None:
+        self._serve_authorized_read("auth_role_get", self._get_role, request, call)
 
-    def role_list(self, call: Call, request: pb.AuthRoleListRequest) -> None:
-        self._read("auth_role_list", self._roles, request, call)
+    def role_list(self, call: ServerCall, request: pb.AuthRoleListRequest) -> None:
+        self._serve_authorized_read("auth_role_list", self._list_roles, request, call)
 
-    def _read(self, kind: str, answer: Callable[[Any], Message], request: Any, call: Call) -> None:
-        """Reply with the result of ``answer``, if the caller may make a request of this kind."""
+    def _serve_authorized_read(
+        self, kind: str, build_response: Callable[[Any], Message], request: Any, call: ServerCall
+    ) -> None:
+        """Reply with the result of ``build_response``, if the caller may make a request of this kind."""
 
-        def run(request: Any, call: Any) -> None:
+        def authorize_and_reply(request: Any, call: Any) -> None:
             try:
-                self._permissions.check(kind, request, self._callers.find(call))
-                response = answer(request)
+                self._permissions.check(kind, request, self._authenticator.identify_caller(call))
+                response = build_response(request)
             except EtcdError as error:
-                fail(call, error)
+                send_error(call, error)
             else:
                 self._server.state.reply(call, response)
 
-        self._callers.recognize(call)
-        self._ask(run, request, call)
+        self._authenticator.authenticate(call)
+        self._read_linearizable(authorize_and_reply, request, call)
 
-    def _user(self, request: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
-        return pb.AuthUserGetResponse(roles=self._auth.roles_of(request.name))
+    def _get_user(self, request: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
+        return pb.AuthUserGetResponse(roles=self._auth.get_user_roles(request.name))
 
-    def _users(self, request: pb.AuthUserListRequest) -> pb.AuthUserListResponse:
-        return pb.AuthUserListResponse(users=self._auth.users())
+    def _list_users(self, request: pb.AuthUserListRequest) -> pb.AuthUserListResponse:
+        return pb.AuthUserListResponse(users=self._auth.list_users())
 
-    def _role(self, request: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResponse:
-        return pb.AuthRoleGetResponse(perm=self._auth.permissions_of(request.role))
+    def _get_role(self, request: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResponse:
+        return pb.AuthRoleGetResponse(perm=self._auth.get_role_permissions(request.role))
 
-    def _roles(self, request: pb.AuthRoleListRequest) -> pb.AuthRoleListResponse:
-        return pb.AuthRoleListResponse(roles=self._auth.roles())
+    def _list_roles(self, request: pb.AuthRoleListRequest) -> pb.AuthRoleListResponse:
+        return pb.AuthRoleListResponse(roles=self._auth.list_roles())

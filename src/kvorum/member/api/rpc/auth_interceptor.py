@@ -12,21 +12,21 @@ from contextlib import suppress
 from typing import Any, Final
 
 from kvorum.common.errors import EtcdError
-from kvorum.common.h2.server import Call
-from kvorum.common.types import NAMELESS, Principal
-from kvorum.member.api.methods import Access, MethodKind, Rpc
-from kvorum.member.auth import check_known
-from kvorum.member.server.consensus.awaited import RequestFailed, until_fresh
-from kvorum.member.server.consensus.proposer import fail
+from kvorum.common.h2.server import ServerCall
+from kvorum.common.types import UNAUTHENTICATED_PRINCIPAL, Principal
+from kvorum.member.api.methods import AccessLevel, MethodSpec, StreamingKind
+from kvorum.member.auth import check_authenticated
+from kvorum.member.server.consensus.awaited import RequestFailedError, wait_for_read_index
+from kvorum.member.server.consensus.proposer import send_error
 from kvorum.member.server.server import Server
 
-MAX_WAITING: Final = 1_000
+MAX_WAITING_CALLS: Final = 1_000
 MAX_WAITING_BYTES: Final = 64 * 1024 * 1024
 """Limits for calls that wait until this member is up to date. Further calls are checked against its
 current state."""
 
 Handler = Callable[..., Any]
-Learn = Callable[[], Awaitable[None]]
+CatchUpWait = Callable[[], Awaitable[None]]
 
 
 class AuthInterceptor:
@@ -40,79 +40,90 @@ class AuthInterceptor:
 
     def __init__(self, server: Server) -> None:
         self._server = server
-        self._callers = server.users.callers
-        self._waiting = 0
+        self._authenticator = server.authn.authenticator
+        self._waiting_calls = 0
         self._waiting_bytes = 0
 
-    def before(self, rpc: Rpc, handler: Handler) -> Handler:
+    def wrap_handler(self, rpc: MethodSpec, handler: Handler) -> Handler:
         """Return the handler to use for a method while authentication is enabled."""
-        if rpc.access is Access.ANYBODY:
+        if rpc.access is AccessLevel.PUBLIC:
             return handler
-        if rpc.access is Access.ROLES:
-            return self._naming(handler, logged=rpc.kind is MethodKind.UNARY)
-        check = check_known if rpc.access is Access.USER else self._server.state.auth.check_root
-        return self._naming(_checking(handler, check), logged=False)
+        if rpc.access is AccessLevel.ROLES:
+            return self._wrap_with_authentication(
+                handler, is_proposed=rpc.kind is StreamingKind.UNARY
+            )
+        check = (
+            check_authenticated
+            if rpc.access is AccessLevel.USER
+            else self._server.state.auth.check_root
+        )
+        return self._wrap_with_authentication(
+            _wrap_with_access_check(handler, check), is_proposed=False
+        )
 
-    def _naming(self, handler: Handler, *, logged: bool) -> Handler:
-        """Wrap a handler so that ``call.principal`` is set. ``logged`` means that the method's
+    def _wrap_with_authentication(self, handler: Handler, *, is_proposed: bool) -> Handler:
+        """Wrap a handler so that ``call.principal`` is set. ``is_proposed`` means that the method's
         request may go into the log without further checks of the caller."""
 
-        def name(call: Call, *message: bytes) -> None:
-            call.principal = principal = self._callers.find(call)
+        def authenticate(call: ServerCall, *message: bytes) -> None:
+            call.principal = principal = self._authenticator.identify_caller(call)
             # Negative: this member does not know the caller.
             if principal.auth_revision < 0:
-                learn = self._way_to_learn(call, logged)
+                catch_up = self._choose_catch_up_wait(call, is_proposed)
                 size = len(message[0]) if message else 0
-                if learn is not None and self._has_room(size):
+                if catch_up is not None and self._can_queue_call(size):
                     if not message:
                         call.pause_reading()
-                    later = self._handle_later(call, handler, message, learn)
-                    self._server.tasks.answer(call, later)
+                    coro = self._handle_after_catch_up(call, handler, message, catch_up)
+                    self._server.tasks.spawn_request_handler(call, coro)
                     return
             handler(call, *message)
 
-        return name
+        return authenticate
 
-    def _way_to_learn(self, call: Call, logged: bool) -> Learn | None:
+    def _choose_catch_up_wait(self, call: ServerCall, is_proposed: bool) -> CatchUpWait | None:
         """Return what to wait for before refusing this caller, or None if waiting cannot help."""
         server = self._server
-        if call.principal is NAMELESS:
-            return (lambda: until_fresh(server.consensus.reads)) if logged else None
-        index = server.users.callers.early_by(call)
+        if call.principal is UNAUTHENTICATED_PRINCIPAL:
+            return (lambda: wait_for_read_index(server.consensus.reads)) if is_proposed else None
+        index = server.authn.authenticator.get_token_min_index(call)
         if index <= server.consensus.applier.index:
             return None
-        return lambda: server.cluster_work.leases.catch_up.until(index)
+        return lambda: server.coordinator.leases.apply_waiter.wait_for_index(index)
 
-    def _has_room(self, size: int) -> bool:
-        return self._waiting < MAX_WAITING and self._waiting_bytes + size <= MAX_WAITING_BYTES
+    def _can_queue_call(self, size: int) -> bool:
+        return (
+            self._waiting_calls < MAX_WAITING_CALLS
+            and self._waiting_bytes + size <= MAX_WAITING_BYTES
+        )
 
-    async def _handle_later(
-        self, call: Call, handler: Handler, message: tuple[bytes, ...], learn: Learn
+    async def _handle_after_catch_up(
+        self, call: ServerCall, handler: Handler, message: tuple[bytes, ...], catch_up: CatchUpWait
     ) -> None:
         size = len(message[0]) if message else 0
-        self._waiting += 1
+        self._waiting_calls += 1
         self._waiting_bytes += size
         try:
-            with suppress(EtcdError, RequestFailed):
-                await learn()
+            with suppress(EtcdError, RequestFailedError):
+                await catch_up()
         finally:
-            self._waiting -= 1
+            self._waiting_calls -= 1
             self._waiting_bytes -= size
         if not call.done:
-            call.principal = self._callers.find(call)
+            call.principal = self._authenticator.identify_caller(call)
             handler(call, *message)
             # The stream was paused, so that no messages arrive before its handler is called.
             if not message:
                 call.resume_reading()
 
 
-def _checking(handler: Handler, check: Callable[[Principal], None]) -> Handler:
-    def pass_on(call: Call, *message: bytes) -> None:
+def _wrap_with_access_check(handler: Handler, check: Callable[[Principal], None]) -> Handler:
+    def check_and_handle(call: ServerCall, *message: bytes) -> None:
         try:
             check(call.principal)
         except EtcdError as error:
-            fail(call, error)
+            send_error(call, error)
         else:
             handler(call, *message)
 
-    return pass_on
+    return check_and_handle

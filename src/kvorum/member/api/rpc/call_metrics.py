@@ -17,147 +17,167 @@ from google.protobuf.message import DecodeError
 from kvorum.common.config import ServerConfig
 from kvorum.common.errors import Code
 from kvorum.common.h2.core.message import PREFIX_SIZE
-from kvorum.common.h2.server import Call, Method
+from kvorum.common.h2.server import GrpcMethod, ServerCall
 from kvorum.common.h2.server.method import UnaryHandler
 from kvorum.common.instruments import Histogram, Samples
-from kvorum.common.telemetry import GRPC_CODES, GrpcMetrics, Telemetry
+from kvorum.common.telemetry import GRPC_CODE_NAMES, GrpcMetrics, MemberMetrics
 from kvorum.member.api.methods import METHODS
-from kvorum.member.mvcc.store import Operations
-from kvorum.member.server.upkeep.late import Late, warn_late
+from kvorum.member.mvcc.store import OperationCounters
+from kvorum.member.server.upkeep.late import SlowRequest, log_slow_request
 
-MessageBytes = Callable[[], tuple[int, int]]
+ByteCountSource = Callable[[], tuple[int, int]]
 """Returns the number of bytes received and sent."""
 
-HOT: Final = tuple(f"/etcdserverpb.KV/{name}" for name in ("Range", "Put", "DeleteRange", "Txn"))
+HOT_METHODS: Final = tuple(
+    f"/etcdserverpb.KV/{name}" for name in ("Range", "Put", "DeleteRange", "Txn")
+)
 """Methods with so many calls that each is measured only if a flag requires it."""
 
 
-def count_calls(
-    telemetry: Telemetry,
-    methods: Mapping[str, Method],
-    sources: Sequence[MessageBytes],
-    operations: Operations,
+def register_call_metrics(
+    telemetry: MemberMetrics,
+    methods: Mapping[str, GrpcMethod],
+    sources: Sequence[ByteCountSource],
+    operations: OperationCounters,
 ) -> None:
     """Connect the metrics of calls to the counters of the methods. ``sources`` provide the bytes of
     messages. ``operations`` counts the ranges in transactions, which are added."""
     labels = {path: METHODS[path].labels for path in methods}
     client = telemetry.client
-    follow_methods(telemetry.grpc, methods)
-    client.requests.follow(lambda: _requests(methods, labels))
-    client.received_bytes.follow(_never_less(lambda: _message_bytes(methods, sources)[0]))
-    client.sent_bytes.follow(_never_less(lambda: _message_bytes(methods, sources)[1]))
-    telemetry.mvcc.ranges.follow(lambda: operations.ranges + _range_calls(methods))
+    register_grpc_metrics(telemetry.grpc, methods)
+    client.requests.set_function(lambda: _count_requests(methods, labels))
+    client.received_bytes.set_function(
+        _make_monotonic(lambda: _count_message_bytes(methods, sources)[0])
+    )
+    client.sent_bytes.set_function(
+        _make_monotonic(lambda: _count_message_bytes(methods, sources)[1])
+    )
+    telemetry.mvcc.ranges.set_function(lambda: operations.ranges + _count_range_reads(methods))
 
 
-def follow_methods(grpc: GrpcMetrics, methods: Mapping[str, Method]) -> None:
+def register_grpc_metrics(grpc: GrpcMetrics, methods: Mapping[str, GrpcMethod]) -> None:
     """Connect gRPC's standard metrics to the counters of the methods."""
     labels = {path: METHODS[path].labels for path in methods}
-    grpc.started.follow(lambda: {labels[p]: m.started for p, m in methods.items()})
-    grpc.received.follow(lambda: {labels[p]: m.received for p, m in methods.items()})
-    grpc.sent.follow(lambda: {labels[p]: m.sent for p, m in methods.items()})
-    grpc.handled.follow(
+    grpc.started.set_function(lambda: {labels[p]: m.started for p, m in methods.items()})
+    grpc.received.set_function(lambda: {labels[p]: m.received for p, m in methods.items()})
+    grpc.sent.set_function(lambda: {labels[p]: m.sent for p, m in methods.items()})
+    grpc.handled.set_function(
         lambda: {
             (name, *labels[path]): method.handled[code]
             for path, method in methods.items()
-            for code, name in enumerate(GRPC_CODES)
+            for code, name in enumerate(GRPC_CODE_NAMES)
         }
     )
 
 
-def _requests(methods: Mapping[str, Method], labels: Mapping[str, tuple[str, ...]]) -> Samples:
+def _count_requests(
+    methods: Mapping[str, GrpcMethod], labels: Mapping[str, tuple[str, ...]]
+) -> Samples:
     """Return the number of calls by kind, and by the version that clients report."""
-    found: Samples = {}
+    samples: Samples = {}
     for path, method in methods.items():
         kind = "unary" if labels[path][2] == "unary" else "stream"
-        for version, tally in method.versions.items():
-            found[kind, version] = found.get((kind, version), 0) + tally.started
-    return found
+        for version, counter in method.versions.items():
+            samples[kind, version] = samples.get((kind, version), 0) + counter.started
+    return samples
 
 
-def _message_bytes(
-    methods: Mapping[str, Method], sources: Sequence[MessageBytes]
+def _count_message_bytes(
+    methods: Mapping[str, GrpcMethod], sources: Sequence[ByteCountSource]
 ) -> tuple[int, int]:
     """Return how many bytes of messages were received and sent, without gRPC's prefixes."""
-    counted = [source() for source in sources]
+    byte_counts = [source() for source in sources]
     received = sum(method.received for method in methods.values())
     sent = sum(method.sent for method in methods.values())
     return (
-        sum(bytes_in for bytes_in, _ in counted) - PREFIX_SIZE * received,
-        sum(bytes_out for _, bytes_out in counted) - PREFIX_SIZE * sent,
+        sum(bytes_in for bytes_in, _ in byte_counts) - PREFIX_SIZE * received,
+        sum(bytes_out for _, bytes_out in byte_counts) - PREFIX_SIZE * sent,
     )
 
 
-def _never_less(source: Callable[[], float]) -> Callable[[], float]:
+def _make_monotonic(source: Callable[[], float]) -> Callable[[], float]:
     """Wrap a source so that its value never decreases, as Prometheus requires of counters. It could
     decrease because a message that waits to be sent is counted before its bytes are."""
     highest = 0.0
 
-    def read() -> float:
+    def read_monotonic() -> float:
         nonlocal highest
         highest = max(highest, source())
         return highest
 
-    return read
+    return read_monotonic
 
 
-def _range_calls(methods: Mapping[str, Method]) -> int:
+def _count_range_reads(methods: Mapping[str, GrpcMethod]) -> int:
     """Return how often ranges were read from the store: once for each call that succeeded or
     requested an unavailable revision, and once for each chunk of a stream."""
     handled = methods["/etcdserverpb.KV/Range"].handled
-    pieces = methods["/etcdserverpb.KV/RangeStream"].sent
-    return handled[Code.OK] + handled[Code.OUT_OF_RANGE] + pieces
+    chunks = methods["/etcdserverpb.KV/RangeStream"].sent
+    return handled[Code.OK] + handled[Code.OUT_OF_RANGE] + chunks
 
 
-def time_calls(config: ServerConfig, metrics: GrpcMetrics, methods: Mapping[str, Method]) -> None:
+def install_call_timers(
+    config: ServerConfig, metrics: GrpcMetrics, methods: Mapping[str, GrpcMethod]
+) -> None:
     """Measure the duration of calls: of all calls with ``--metrics=extensive``, and of unary ones
-    to warn about slow ones. Calls that go through the log are measured by `LateCalls` instead,
+    to warn about slow ones. Calls that go through the log are measured by `SlowRequestLogger` instead,
     unless the threshold is below a tick."""
-    limit = config.warning_unary_request_duration
+    slow_threshold = config.warning_unary_request_duration
     for path, method in methods.items():
         labels = METHODS[path].labels
-        kind = METHODS[path].request if path in HOT else None
-        histogram = metrics.seconds.with_labels(*labels) if metrics.seconds is not None else None
-        unary = labels[2] == "unary" and (kind is None or limit < config.tick)
-        if histogram is not None or unary:
-            _Timing(histogram, limit if unary else inf, kind).attach(method)
+        request_type = METHODS[path].request if path in HOT_METHODS else None
+        histogram = (
+            metrics.handling_seconds.with_labels(*labels)
+            if metrics.handling_seconds is not None
+            else None
+        )
+        warn_if_slow = labels[2] == "unary" and (
+            request_type is None or slow_threshold < config.tick_seconds
+        )
+        if histogram is not None or warn_if_slow:
+            _CallTimer(histogram, slow_threshold if warn_if_slow else inf, request_type).attach(
+                method
+            )
 
 
-class _Timing:
+class _CallTimer:
     """Measures the calls of one method. Warnings about slow calls include the request."""
 
-    def __init__(self, histogram: Histogram | None, limit: float, kind: Any) -> None:
+    def __init__(
+        self, histogram: Histogram | None, slow_threshold: float, request_type: Any
+    ) -> None:
         self._histogram = histogram
-        self._limit = limit
-        self._kind = kind
-        self._asked: dict[Call, bytes] = {}
+        self._slow_threshold = slow_threshold
+        self._request_type = request_type
+        self._requests: dict[ServerCall, bytes] = {}
         """The requests of running calls."""
 
-    def attach(self, method: Method) -> None:
-        method.watch = self._begun
-        if self._kind is not None and self._limit < inf:
-            method.handler = partial(self._remember, method.handler)
+    def attach(self, method: GrpcMethod) -> None:
+        method.observer = self._on_call_start
+        if self._request_type is not None and self._slow_threshold < inf:
+            method.handler = partial(self._record_request, method.handler)
 
-    def _remember(self, handler: UnaryHandler, call: Call, message: bytes) -> None:
-        self._asked[call] = message
+    def _record_request(self, handler: UnaryHandler, call: ServerCall, message: bytes) -> None:
+        self._requests[call] = message
         handler(call, message)
 
-    def _begun(self, call: Call) -> Callable[[], None]:
-        started = perf_counter()
+    def _on_call_start(self, call: ServerCall) -> Callable[[], None]:
+        started_at = perf_counter()
 
-        def ended() -> None:
-            seconds = perf_counter() - started
+        def on_call_end() -> None:
+            seconds = perf_counter() - started_at
             if self._histogram is not None:
                 self._histogram.observe(seconds)
-            asked = self._asked.pop(call, None)
-            if seconds > self._limit:
-                self._warn(call, seconds, asked)
+            message = self._requests.pop(call, None)
+            if seconds > self._slow_threshold:
+                self._warn_slow_call(call, seconds, message)
 
-        return ended
+        return on_call_end
 
-    def _warn(self, call: Call, seconds: float, asked: bytes | None) -> None:
+    def _warn_slow_call(self, call: ServerCall, seconds: float, message: bytes | None) -> None:
         try:
-            request = None if asked is None else self._kind.FromString(asked)
+            request = None if message is None else self._request_type.FromString(message)
         except DecodeError:
             # The request is invalid, and etcd does not measure such calls either.
             return
-        warn_late(Late(call, seconds, request, call.answer or call.sent))  # type: ignore[attr-defined]
+        log_slow_request(SlowRequest(call, seconds, request, call.response or call.sent))  # type: ignore[attr-defined]

@@ -4,9 +4,9 @@ the whole server."""
 from __future__ import annotations
 
 from kvorum.common.errors import Code
-from kvorum.common.h2.server import Call
+from kvorum.common.h2.server import ServerCall
 from kvorum.common.pb import healthpb
-from kvorum.member.api.rpc.unary import one_request
+from kvorum.member.api.rpc.unary import expect_single_request
 
 
 class HealthService:
@@ -14,32 +14,32 @@ class HealthService:
 
     def __init__(self) -> None:
         self._serving = False
-        self._watchers: set[Call] = set()
+        self._watchers: set[ServerCall] = set()
 
     def set_serving(self, serving: bool) -> None:
         """Change the status, and send it to all watching clients."""
         if serving != self._serving:
             self._serving = serving
             for call in list(self._watchers):
-                call.send(self._status().SerializeToString())
+                call.send(self._build_status_response().SerializeToString())
 
-    def _status(self) -> healthpb.HealthCheckResponse:
+    def _build_status_response(self) -> healthpb.HealthCheckResponse:
         status = healthpb.HealthCheckResponse
         return status(status=status.SERVING if self._serving else status.NOT_SERVING)
 
-    def check(self, call: Call, request: healthpb.HealthCheckRequest, message: bytes) -> None:
+    def check(self, call: ServerCall, request: healthpb.HealthCheckRequest, message: bytes) -> None:
         if request.service:
             call.fail(Code.NOT_FOUND, "unknown service")
             return
-        call.reply(self._status().SerializeToString())
+        call.reply(self._build_status_response().SerializeToString())
 
-    def list(self, call: Call, request: healthpb.HealthListRequest, message: bytes) -> None:
+    def list(self, call: ServerCall, request: healthpb.HealthListRequest, message: bytes) -> None:
         response = healthpb.HealthListResponse()
-        response.statuses[""].CopyFrom(self._status())
+        response.statuses[""].CopyFrom(self._build_status_response())
         call.reply(response.SerializeToString())
 
-    def watch(self, call: Call) -> None:
-        def start(request: healthpb.HealthCheckRequest) -> None:
+    def watch(self, call: ServerCall) -> None:
+        def on_request(request: healthpb.HealthCheckRequest) -> None:
             if request.service:
                 unknown = healthpb.HealthCheckResponse.SERVICE_UNKNOWN
                 call.send(healthpb.HealthCheckResponse(status=unknown).SerializeToString())
@@ -47,7 +47,7 @@ class HealthService:
                 # keep retrying.
                 return
             self._watchers.add(call)
-            call.send(self._status().SerializeToString())
+            call.send(self._build_status_response().SerializeToString())
 
-        one_request(call, healthpb.HealthCheckRequest, start)
+        expect_single_request(call, healthpb.HealthCheckRequest, on_request)
         call.on_cancel = lambda: self._watchers.discard(call)

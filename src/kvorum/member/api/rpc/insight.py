@@ -9,21 +9,21 @@ from google.protobuf.message import Message
 
 from kvorum.common import errors
 from kvorum.common.errors import Code, EtcdError
-from kvorum.common.h2.server import Call
+from kvorum.common.h2.server import ServerCall
 from kvorum.common.log import get_logger
 from kvorum.common.pb import insightpb as pb
-from kvorum.common.rounds import client_of
-from kvorum.member.api.rpc.unary import answer_while_wanted
+from kvorum.common.rounds import identify_client
+from kvorum.member.api.rpc.unary import spawn_cancelable_handler
 from kvorum.member.server.server import Server
 
-MAX_GUESTS: Final = 1_000
+MAX_GUEST_TOKENS: Final = 1_000
 """Maximum number of valid tokens. When it is exceeded, all existing tokens are revoked, and their
 owners have to log in again."""
 
 lg = get_logger()
 
 
-class LoginIsPossible(
+class RegularLoginRequiredError(
     EtcdError,
     code=Code.FAILED_PRECONDITION,
     message="kvorum: the cluster has a leader, so log in with Authenticate instead",
@@ -38,47 +38,49 @@ class InsightService:
     checks the password against its own state, which may be outdated. So the visit's token does not
     give access to any keys, is not valid on other members, and is revoked as soon as there is a
     leader. Until then, its owner can see the state of the cluster, which helps to repair it.
-    `Callers` recognizes these tokens.
+    `Authenticator` recognizes these tokens.
     """
 
     def __init__(self, server: Server) -> None:
         self._server = server
-        self._guests = server.users.callers.guests
-        server.reactions.leader_listeners.append(self._end_visits)
+        self._guest_tokens = server.authn.authenticator.guest_tokens
+        server.events.leader_listeners.append(self._revoke_guest_tokens_if_leader_known)
 
-    def forward(self, call: Call, request: Message) -> None:
+    def forward_to_sidecar(self, call: ServerCall, request: Message) -> None:
         """Handle a method that the sidecar answers (`sidecar.insight.insight`)."""
         call.retain_request()
-        answer_while_wanted(self._server.tasks, call, self._answer(call, request))
+        spawn_cancelable_handler(self._server.tasks, call, self._query_sidecar(call, request))
 
-    async def _answer(self, call: Call, request: Message) -> None:
-        name = call.path.rpartition("/")[2]
-        answer = await self._server.insight.answer(name, request, call.principal, client_of(call))
-        self._server.state.reply(call, answer)
+    async def _query_sidecar(self, call: ServerCall, request: Message) -> None:
+        method = call.path.rpartition("/")[2]
+        response = await self._server.insight.forward_rpc(
+            method, request, call.principal, identify_client(call)
+        )
+        self._server.state.reply(call, response)
 
-    def visit(self, call: Call, request: pb.VisitRequest) -> None:
+    def visit(self, call: ServerCall, request: pb.VisitRequest) -> None:
         """Checking a password is slow by design, so it is skipped if the client has
         disconnected."""
         call.retain_request()
-        answer_while_wanted(self._server.tasks, call, self._let_in(call, request))
+        spawn_cancelable_handler(self._server.tasks, call, self._issue_guest_token(call, request))
 
-    async def _let_in(self, call: Call, request: pb.VisitRequest) -> None:
+    async def _issue_guest_token(self, call: ServerCall, request: pb.VisitRequest) -> None:
         """Return a token if the password is correct. A wrong password takes the same time."""
         server = self._server
         if server.consensus.raft.leader:
-            raise LoginIsPossible
+            raise RegularLoginRequiredError
         if not server.state.auth.enabled:
             raise errors.AuthNotEnabled
-        logins = server.users.logins
-        if not await logins.knows(request.name, request.password, client_of(call)):
+        logins = server.authn.logins
+        if not await logins.verify_password(request.name, request.password, identify_client(call)):
             raise errors.AuthFailed
-        if len(self._guests) >= MAX_GUESTS:
-            self._guests.clear()
+        if len(self._guest_tokens) >= MAX_GUEST_TOKENS:
+            self._guest_tokens.clear()
         token = secrets.token_urlsafe()
-        self._guests.add(token)
+        self._guest_tokens.add(token)
         lg.info("granted a user access to the member's state without a quorum", user=request.name)
         server.state.reply(call, pb.VisitResponse(token=token))
 
-    def _end_visits(self) -> None:
+    def _revoke_guest_tokens_if_leader_known(self) -> None:
         if self._server.consensus.raft.leader:
-            self._guests.clear()
+            self._guest_tokens.clear()

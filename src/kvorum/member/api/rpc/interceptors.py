@@ -19,143 +19,147 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvorum.common import errors
-from kvorum.common.h2.server import Call, Method
+from kvorum.common.h2.server import GrpcMethod, ServerCall
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.api.methods import METHODS, Learners
+from kvorum.member.api.methods import METHODS, LearnerSupport
 from kvorum.member.api.rpc.auth_interceptor import AuthInterceptor, Handler
-from kvorum.member.server.consensus.applied import Applied
-from kvorum.member.server.consensus.proposer import fail
+from kvorum.member.server.consensus.applied import AppliedBatch
+from kvorum.member.server.consensus.proposer import send_error
 from kvorum.member.server.server import Server
 
-REQUIRE_LEADER: Final = ("hasleader", "true")
-MAX_LEADERLESS: Final = 3
+REQUIRE_LEADER_METADATA: Final = ("hasleader", "true")
+MAX_LEADERLESS_TIMEOUTS: Final = 3
 """Number of election timeouts without a leader after which streams that require one are ended."""
-_NEEDING_DATA: Final = (
+_DATA_METHOD_PREFIXES: Final = (
     "/etcdserverpb.KV/",
     "/etcdserverpb.Watch/",
     "/etcdserverpb.Lease/",
     "/v3lockpb.",
     "/v3electionpb.",
 )
-"""The methods that `RepairService.refusal` applies to. Operators still need the others."""
+"""The methods that `RepairService.rejection_error` applies to. Operators still need the others."""
 
 
-class Interceptors:
+class InterceptorChain:
     """Wraps the handlers of ``methods`` as the state requires. It is notified of new leaders, and
     learns from applied entries whether this member is a learner and whether authentication is
     enabled."""
 
-    def __init__(self, server: Server, methods: Mapping[str, Method]) -> None:
+    def __init__(self, server: Server, methods: Mapping[str, GrpcMethod]) -> None:
         self._server = server
         self._methods = methods
         self._auth = AuthInterceptor(server)
-        self._open = {path: method.handler for path, method in methods.items()}
-        self._streams: set[Call] = set()
-        self._leaderless = 0
+        self._base_handlers = {path: method.handler for path, method in methods.items()}
+        self._require_leader_streams: set[ServerCall] = set()
+        self._leaderless_timeouts = 0
         self._timer: asyncio.TimerHandle | None = None
         for path, method in methods.items():
             if method.streaming:
-                self._open[path] = self._noting(method.handler)
+                self._base_handlers[path] = self._wrap_with_stream_tracking(method.handler)
 
     def start(self) -> None:
         """Start following the state."""
-        self._server.reactions.leader_listeners.append(self.update)
-        self._server.repair.listeners.append(self._follow_refusal)
-        self._server.reactions.feed.subscribe_to_news(self)
-        self.update()
-        self._look_later()
+        self._server.events.leader_listeners.append(self.update_handlers)
+        self._server.repair.listeners.append(self._on_repair_state_change)
+        self._server.events.feed.subscribe_to_non_kv_changes(self)
+        self.update_handlers()
+        self._schedule_leader_check()
 
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def applied(self, batch: Applied) -> None:
-        if batch.members or batch.users_changed:
-            self.update()
+    def on_applied(self, batch: AppliedBatch) -> None:
+        if batch.member_changes or batch.auth_toggled:
+            self.update_handlers()
 
-    def restore(self) -> None:
-        self.update()
+    def reload_state(self) -> None:
+        self.update_handlers()
 
-    def _follow_refusal(self) -> None:
-        self.update()
-        if self._server.repair.refusal is not None:
-            self._server.state.hub.break_off()  # so that clients watch at another member
+    def _on_repair_state_change(self) -> None:
+        self.update_handlers()
+        if self._server.repair.rejection_error is not None:
+            self._server.state.hub.abort_all_streams()  # so that clients watch at another member
 
-    def update(self) -> None:
+    def update_handlers(self) -> None:
         """Set the handler of each method as the current state requires."""
-        checks_users = self._server.state.auth.enabled
-        learner = self._server.state.cluster.is_learner()
+        auth_enabled = self._server.state.auth.enabled
+        is_learner = self._server.state.cluster.is_learner()
         leaderless = not self._server.consensus.raft.leader
-        refusal = self._server.repair.refusal
+        error = self._server.repair.rejection_error
         for path, method in self._methods.items():
-            handler = self._open[path]
-            if refusal is not None and path.startswith(_NEEDING_DATA):
-                handler = partial(_refuse, refusal)
+            handler = self._base_handlers[path]
+            if error is not None and path.startswith(_DATA_METHOD_PREFIXES):
+                handler = partial(_reject_call, error)
             # The last wrapper runs first. As in etcd, a learner rejects calls before the caller is
             # checked.
-            if checks_users:
-                handler = self._auth.before(METHODS[path], handler)
+            if auth_enabled:
+                handler = self._auth.wrap_handler(METHODS[path], handler)
             if leaderless:
-                handler = _needing_leader(handler)
-            served = METHODS[path].learners
-            if learner and served is Learners.SERIALIZABLE:
-                handler = _refusing_linearizable(handler)
-            elif learner and served is Learners.NO:
-                handler = partial(_refuse, errors.NotSupportedForLearner)
+                handler = _wrap_with_no_leader_rejection(handler)
+            learner_policy = METHODS[path].learners
+            if is_learner and learner_policy is LearnerSupport.SERIALIZABLE:
+                handler = _wrap_serializable_only(handler)
+            elif is_learner and learner_policy is LearnerSupport.NO:
+                handler = partial(_reject_call, errors.NotSupportedForLearner)
             method.handler = handler
 
     # Streams that end without a leader
 
-    def _noting(self, handler: Handler) -> Handler:
-        def note(call: Call) -> None:
-            if REQUIRE_LEADER in call.metadata:
-                self._streams.add(call)
+    def _wrap_with_stream_tracking(self, handler: Handler) -> Handler:
+        def track_stream(call: ServerCall) -> None:
+            if REQUIRE_LEADER_METADATA in call.metadata:
+                self._require_leader_streams.add(call)
             handler(call)
 
-        return note
+        return track_stream
 
-    def _look_later(self) -> None:
+    def _schedule_leader_check(self) -> None:
         seconds = self._server.config.election_timeout / 1000
-        self._timer = self._server.loop.call_later(seconds, self._look)
+        self._timer = self._server.loop.call_later(seconds, self._check_leader)
 
-    def _look(self) -> None:
-        self._look_later()
-        self._streams = {call for call in self._streams if not call.done}
+    def _check_leader(self) -> None:
+        self._schedule_leader_check()
+        self._require_leader_streams = {
+            call for call in self._require_leader_streams if not call.done
+        }
         # A single check without a leader means an election. Only several in a row mean that there
         # is no majority.
-        self._leaderless = 0 if self._server.consensus.raft.leader else self._leaderless + 1
-        if self._leaderless < MAX_LEADERLESS:
+        self._leaderless_timeouts = (
+            0 if self._server.consensus.raft.leader else self._leaderless_timeouts + 1
+        )
+        if self._leaderless_timeouts < MAX_LEADERLESS_TIMEOUTS:
             return
-        streams, self._streams = self._streams, set()
+        streams, self._require_leader_streams = self._require_leader_streams, set()
         for call in streams:
-            fail(call, errors.NoLeader)
-            # `fail` informs the client, but not the handler, which would keep running, for example
+            send_error(call, errors.NoLeader)
+            # `send_error` informs the client, but not the handler, which would keep running, for example
             # with its watches.
             if call.on_cancel is not None:
                 call.on_cancel()
 
 
-def _refuse(error: type[errors.EtcdError], call: Call, *message: bytes) -> None:
-    fail(call, error)
+def _reject_call(error: type[errors.EtcdError], call: ServerCall, *message: bytes) -> None:
+    send_error(call, error)
 
 
-def _needing_leader(handler: Handler) -> Handler:
+def _wrap_with_no_leader_rejection(handler: Handler) -> Handler:
     """Wrap a handler so that calls that require a leader are rejected."""
 
-    def refuse(call: Call, *message: bytes) -> None:
-        if REQUIRE_LEADER in call.metadata:
-            fail(call, errors.NoLeader)
+    def reject_if_leader_required(call: ServerCall, *message: bytes) -> None:
+        if REQUIRE_LEADER_METADATA in call.metadata:
+            send_error(call, errors.NoLeader)
         else:
             handler(call, *message)
 
-    return refuse
+    return reject_if_leader_required
 
 
-def _refusing_linearizable(handler: Handler) -> Handler:
+def _wrap_serializable_only(handler: Handler) -> Handler:
     """Wrap the handler of Range so that a learner serves only serializable requests."""
 
-    def refuse(call: Call, message: bytes) -> None:
+    def reject_if_linearizable(call: ServerCall, message: bytes) -> None:
         try:
             serializable = pb.RangeRequest.FromString(message).serializable
         except DecodeError:
@@ -164,6 +168,6 @@ def _refusing_linearizable(handler: Handler) -> Handler:
         if serializable:
             handler(call, message)
         else:
-            fail(call, errors.NotSupportedForLearner)
+            send_error(call, errors.NotSupportedForLearner)
 
-    return refuse
+    return reject_if_linearizable

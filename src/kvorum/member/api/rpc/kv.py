@@ -9,73 +9,73 @@ from typing import Any, Final
 
 from kvorum.common import errors, failpoint
 from kvorum.common.errors import EtcdError
-from kvorum.common.failures import log_failure
-from kvorum.common.h2.server import Call
-from kvorum.common.h2.server.budget import SMALL
+from kvorum.common.failures import log_request_error
+from kvorum.common.h2.server import ServerCall
+from kvorum.common.h2.server.budget import GUARANTEED_BYTES
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb.wire import delimited, int64_field
-from kvorum.common.rounds import client_of
+from kvorum.common.pb.wire import encode_delimited, encode_int64_field
+from kvorum.common.rounds import identify_client
 from kvorum.common.types import LeaseID, Revision
-from kvorum.member.api.rpc.large_deletes import MIN_KEYS, LargeDeletes
-from kvorum.member.api.rpc.unary import one_request
-from kvorum.member.api.shares import Shares
-from kvorum.member.backend import CorruptRecord
-from kvorum.member.ipc.observed import HEAVY
-from kvorum.member.mvcc.kv import key_of
-from kvorum.member.mvcc.reading import LARGE, LargeRead, Moment
-from kvorum.member.server.consensus.proposer import Caller, break_off, fail
-from kvorum.member.server.consensus.reads import Run
+from kvorum.member.api.rpc.large_deletes import LARGE_DELETE_MIN_KEYS, LargeDeleteQueue
+from kvorum.member.api.rpc.unary import expect_single_request
+from kvorum.member.api.shares import FairScheduler
+from kvorum.member.backend import CorruptRecordError
+from kvorum.member.ipc.observed import LARGE_MESSAGE_BYTES
+from kvorum.member.mvcc.kv import decode_key
+from kvorum.member.mvcc.reading import MAX_READ_BYTES, ReadTooLargeError, StoreSnapshot
+from kvorum.member.server.consensus.proposer import Caller, abort_with_internal_error, send_error
+from kvorum.member.server.consensus.reads import ReadHandler
 from kvorum.member.server.kv.operations import (
     DELETE,
     PUT,
     RANGE,
-    Steps,
+    TxnSteps,
+    flatten_txn,
     is_read_only,
     is_serializable,
-    take_apart,
 )
-from kvorum.member.server.kv.puts import PlainPut
-from kvorum.member.server.kv.quota import put_cost, txn_cost
+from kvorum.member.server.kv.puts import SimplePutRequest
+from kvorum.member.server.kv.quota import put_quota_cost, txn_quota_cost
 from kvorum.member.server.kv.ranges import (
-    MORE,
-    Walk,
+    MORE_FIELD,
+    ReadSteps,
     encode_kvs,
     execute_range,
-    first_pairs,
+    execute_range_in_steps,
     has_default_order,
     has_revision_filters,
-    is_long,
-    walk,
+    is_large_range,
+    read_first_kvs,
 )
 from kvorum.member.server.kv.refusals import (
-    MAX_ATTACHED,
-    MAX_BYTES,
-    RANGE_KEYS,
-    RangeStreamFiltersUnsupported,
-    RangeStreamUnsupported,
-    TooManyAttached,
-    most_steps,
+    MAX_KEYS_PER_LEASE,
+    MAX_PROCESSED_BYTES,
+    MIN_RANGE_COST_KEYS,
+    RangeStreamFiltersUnsupportedError,
+    RangeStreamSortUnsupportedError,
+    TooManyLeaseKeysError,
+    get_max_txn_steps,
 )
-from kvorum.member.server.kv.times import NOT_ASKED, ReadTimes, ReplyBytes
+from kvorum.member.server.kv.times import NESTED_RANGE_WAIT, ReadLatencyRecorder, ResponseOrSize
 from kvorum.member.server.kv.txn import execute_read_txn
 from kvorum.member.server.kv.validate import (
-    check_delete,
-    check_effort,
-    check_put,
-    check_range,
-    check_txn,
+    check_txn_cost_limits,
+    validate_delete_request,
+    validate_put_request,
+    validate_range_request,
+    validate_txn_request,
 )
 from kvorum.member.server.server import Server
 
-KEY_COST: Final = 1024
+KEY_COST_BYTES: Final = 1024
 """Each key that a write has to visit counts as this many bytes of its request. So a connection has
 at most 8,192 such keys (about 25 ms) and one more request in the log ahead of other clients."""
-FIRST_CHUNK: Final = 10
+FIRST_CHUNK_PAIRS: Final = 10
 """Number of pairs in the first chunk of a RangeStream. The size of later chunks grows towards
 ``--max-request-bytes``."""
 
 
-def _first_key(steps: Steps) -> bytes:
+def _find_first_txn_key(steps: TxnSteps) -> bytes:
     """Return the first key of a transaction's operations."""
     for _, request, _ in steps:
         key = getattr(request, "key", b"")
@@ -84,24 +84,29 @@ def _first_key(steps: Steps) -> bytes:
     return b""
 
 
-def _fits(caller: Caller, size: int) -> bool:
+def _fits_memory_budget(caller: Caller, size: int) -> bool:
     """Whether the memory budget has room for a response now. Otherwise, it must be read again as a
     long one, which waits."""
-    return size <= SMALL or not isinstance(caller, Call) or caller.account.has_spare_room(size)
+    return (
+        size <= GUARANTEED_BYTES
+        or not isinstance(caller, ServerCall)
+        or caller.account.can_buffer_optional(size)
+    )
 
 
 def _retry_after_repair(
-    server: Server, damage: CorruptRecord, call: Call, retry: Callable[[], None]
+    server: Server, corruption: CorruptRecordError, call: ServerCall, retry: Callable[[], None]
 ) -> None:
     """Call ``retry`` once the damaged records can be read, or fail the call."""
-    server.state.records.when_repaired(
-        damage, lambda is_repaired: retry() if is_repaired else fail(call, errors.DamagedRecord)
+    server.state.record_repairer.call_when_repaired(
+        corruption,
+        lambda is_repaired: retry() if is_repaired else send_error(call, errors.CorruptRecord),
     )
 
 
 class KVService:
     """Range, RangeStream, Put, DeleteRange, Txn, Compact. Requests and responses of at least
-    `HEAVY` bytes are reported to the sidecar."""
+    `LARGE_MESSAGE_BYTES` bytes are reported to the sidecar."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
@@ -109,247 +114,292 @@ class KVService:
         self._lessor = server.state.lessor
         self._header = server.state.header
         self._quota = server.state.quota
-        self._no_space = server.upkeep.no_space
+        self._no_space = server.maintenance.no_space
         self._proposer = server.consensus.proposer
         self._reads = server.consensus.reads
-        self._reads.refused = self._read_refused
-        self._late = server.upkeep.late
-        self._late_after = self._late.limit
-        self.times = ReadTimes(server.telemetry.server)
-        self.shares = Shares(server.loop)
-        self._large_deletes = LargeDeletes(self._store, self._proposer, server.loop)
-        self._long_reads = server.state.long_reads
+        self._reads.on_read_failed = self._on_read_rejected
+        self._slow_requests = server.maintenance.slow_requests
+        self._slow_threshold = self._slow_requests.threshold
+        self.read_latency = ReadLatencyRecorder(server.telemetry.server)
+        self.scheduler = FairScheduler(server.loop)
+        self._large_deletes = LargeDeleteQueue(self._store, self._proposer, server.loop)
+        self._chunked_reads = server.state.chunked_reads
         self._auth = server.state.auth
-        self._callers = server.users.callers
+        self._authenticator = server.authn.authenticator
         self._max_txn_ops = server.config.max_txn_ops
-        self._max_steps = most_steps(self._max_txn_ops)
+        self._max_steps = get_max_txn_steps(self._max_txn_ops)
         self._sampler = server.reporter.calls
 
-    def range(self, call: Call, request: pb.RangeRequest, message: bytes) -> None:
-        check_range(request)
+    def range(self, call: ServerCall, request: pb.RangeRequest, message: bytes) -> None:
+        validate_range_request(request)
         if request.serializable:
-            self.run_range(request, call)
+            self.authorize_and_serve_range(request, call)
         else:
-            self._reads.read(self.run_range, request, call)
+            self._reads.read(self.authorize_and_serve_range, request, call)
 
-    def run_range(self, request: pb.RangeRequest, call: Call) -> None:
+    def authorize_and_serve_range(self, request: pb.RangeRequest, call: ServerCall) -> None:
         # The client has given up while its read was waiting. Skip the read, because a large
         # response would be wasted.
         if call.done:
             return
         if self._auth.enabled:
             try:
-                self._callers.check_read("range", request, call)
+                self._authenticator.check_read_permission("range", request, call)
             except EtcdError as error:
-                self.times.refused(self._reads.waited)
-                fail(call, error)
+                self.read_latency.record_rejection(self._reads.wait_seconds)
+                send_error(call, error)
                 return
-        self.answer_range(request, call, self._reads.waited)
+        self.serve_range(request, call, self._reads.wait_seconds)
 
-    def _read_refused(self, run: Run, waited: float) -> None:
+    def _on_read_rejected(self, callback: ReadHandler, waited: float) -> None:
         # Not ``is``, because Python creates a new object each time a method is looked up.
-        if run == self.run_range:
-            self.times.refused(waited)
+        if callback == self.authorize_and_serve_range:
+            self.read_latency.record_rejection(waited)
 
-    def answer_range(self, request: pb.RangeRequest, call: Caller, waited: float) -> None:
+    def serve_range(self, request: pb.RangeRequest, call: Caller, waited: float) -> None:
         """Respond to a range request. The caller's permission has already been checked, and the
         state is up to date."""
         store = self._store
         end = request.range_end
-        times = self.times
-        began = times.begin(end)
-        if not (end and is_long(store, request)):
+        latency = self.read_latency
+        started_at = latency.start_range_timer(end)
+        if not (end and is_large_range(store, request)):
             try:
                 body, revision = execute_range(store, request)
             except EtcdError as error:
-                times.failed(began, waited)
-                fail(call, error)
+                latency.record_failure(started_at, waited)
+                send_error(call, error)
                 return
             # The size of the values becomes known only while reading. Nothing was sent yet, so
             # start again, in parts. Reads in parts also wait for the repair of damaged records.
-            except (LargeRead, CorruptRecord):
-                self._answer_long(request, call, began or perf_counter(), waited)
+            except (ReadTooLargeError, CorruptRecordError):
+                self._serve_chunked_range(request, call, started_at or perf_counter(), waited)
                 return
-            if _fits(call, len(body)):
-                message = self._header.field(revision) + body
+            if _fits_memory_budget(call, len(body)):
+                message = self._header.encode(revision) + body
                 call.reply(message)
-                seconds = times.answered(began, end, waited)
-                if seconds > self._late_after:
-                    self._late.add(call, seconds, request, message, waited=waited)
-                if len(message) >= HEAVY:
-                    self._sampler.heavy(call, "/etcdserverpb.KV/Range", request.key, len(message))
+                seconds = latency.record_success(started_at, end, waited)
+                if seconds > self._slow_threshold:
+                    self._slow_requests.record_slow_request(
+                        call, seconds, request, message, waited=waited
+                    )
+                if len(message) >= LARGE_MESSAGE_BYTES:
+                    self._sampler.record_large_message(
+                        call, "/etcdserverpb.KV/Range", request.key, len(message)
+                    )
                 return
-        self._answer_long(request, call, began or perf_counter(), waited)
+        self._serve_chunked_range(request, call, started_at or perf_counter(), waited)
 
-    def _answer_long(
-        self, request: pb.RangeRequest, call: Caller, began: float, waited: float
+    def _serve_chunked_range(
+        self, request: pb.RangeRequest, call: Caller, started_at: float, waited: float
     ) -> None:
-        def ended(answer: ReplyBytes) -> None:
-            if not answer:
-                self.times.failed(began, waited)
+        def on_done(response: ResponseOrSize) -> None:
+            if not response:
+                self.read_latency.record_failure(started_at, waited)
                 return
-            seconds = self.times.answered(began, request.range_end or b"\0", waited)
-            if seconds > self._late_after:
-                self._late.add(call, seconds, request, answer, waited=waited)
-            size = answer if isinstance(answer, int) else len(answer)
-            if size >= HEAVY:
-                self._sampler.heavy(call, "/etcdserverpb.KV/Range", request.key, size)
+            seconds = self.read_latency.record_success(
+                started_at, request.range_end or b"\0", waited
+            )
+            if seconds > self._slow_threshold:
+                self._slow_requests.record_slow_request(
+                    call, seconds, request, response, waited=waited
+                )
+            size = response if isinstance(response, int) else len(response)
+            if size >= LARGE_MESSAGE_BYTES:
+                self._sampler.record_large_message(
+                    call, "/etcdserverpb.KV/Range", request.key, size
+                )
 
-        self._long_reads.answer(call, lambda moment: self._walk(request, moment), ended=ended)
+        self._chunked_reads.submit_read(
+            call, lambda snapshot: self._scan_range(request, snapshot), on_done=on_done
+        )
 
-    def _walk(self, request: pb.RangeRequest, moment: Moment) -> Walk:
+    def _scan_range(self, request: pb.RangeRequest, snapshot: StoreSnapshot) -> ReadSteps:
         store = self._store
         if request.revision > 0:
-            moment = store.moment(request.revision)
-        return walk(moment, request, store.backend.load_revisions, store.largest)
+            snapshot = store.snapshot(request.revision)
+        return execute_range_in_steps(
+            snapshot, request, store.backend.get_revisions_uncached, store.max_record_size
+        )
 
-    def put(self, call: Call, request: PlainPut | pb.PutRequest, message: bytes) -> None:
+    def put(
+        self, call: ServerCall, request: SimplePutRequest | pb.PutRequest, message: bytes
+    ) -> None:
         # As in etcd, the quota is checked before the request, here and in `txn`. So a request that
         # fails both checks gets the quota error.
-        if not (self._quota.ample or self._no_space.lets_in(call, put_cost(request))):
+        if not (
+            self._quota.has_headroom
+            or self._no_space.admit_if_within_quota(call, put_quota_cost(request))
+        ):
             return
-        if len(message) >= HEAVY:
-            self._sampler.heavy(call, "/etcdserverpb.KV/Put", request.key, len(message))
-        if isinstance(request, PlainPut):
+        if len(message) >= LARGE_MESSAGE_BYTES:
+            self._sampler.record_large_message(
+                call, "/etcdserverpb.KV/Put", request.key, len(message)
+            )
+        if isinstance(request, SimplePutRequest):
             self._proposer.propose("put", request, call)
         else:
-            check_put(request)
-            self._authorize("put", request, call)
+            validate_put_request(request)
+            self._authorize_and_execute("put", request, call)
 
-    def delete_range(self, call: Call, request: pb.DeleteRangeRequest, message: bytes) -> None:
+    def delete_range(
+        self, call: ServerCall, request: pb.DeleteRangeRequest, message: bytes
+    ) -> None:
         # The quota is not checked, because clients free space with deletes.
-        check_delete(request)
-        self._authorize("delete_range", request, call)
+        validate_delete_request(request)
+        self._authorize_and_execute("delete_range", request, call)
 
-    def _authorize(self, kind: str, request: Any, call: Call) -> None:
-        """Call `_admit` if the caller has permission. Its errors and delays depend on the stored
+    def _authorize_and_execute(self, kind: str, request: Any, call: ServerCall) -> None:
+        """Call `_check_limits_and_execute` if the caller has permission. Its errors and delays depend on the stored
         keys, so anybody else could find out their names by bisection."""
         try:
-            self._callers.check_permission(kind, request, call)
+            self._authenticator.check_permission(kind, request, call)
         except EtcdError:
             if kind == "txn" and is_read_only(request) and is_serializable(request):
                 raise
             # Another member may have just granted the permission.
-            self._reads.read(partial(self._authorize_again, kind), request, call)
+            self._reads.read(partial(self._retry_authorization, kind), request, call)
         else:
-            self._admit(kind, request, call)
+            self._check_limits_and_execute(kind, request, call)
 
-    def _authorize_again(self, kind: str, request: Any, call: Call) -> None:
+    def _retry_authorization(self, kind: str, request: Any, call: ServerCall) -> None:
         if call.done:
             return
         try:
-            self._callers.check_permission(kind, request, call)
-            call.principal = self._callers.find(call)
-            self._admit(kind, request, call)
+            self._authenticator.check_permission(kind, request, call)
+            call.principal = self._authenticator.identify_caller(call)
+            self._check_limits_and_execute(kind, request, call)
         except EtcdError as error:
-            fail(call, error)
+            send_error(call, error)
 
-    def _admit(self, kind: str, request: Any, call: Call) -> None:
+    def _check_limits_and_execute(self, kind: str, request: Any, call: ServerCall) -> None:
         """Check the limits of a put, delete or transaction against the stored keys, and run it."""
-        steps: Steps = (
+        steps: TxnSteps = (
             request if kind == "txn" else [(PUT if kind == "put" else DELETE, request, 0)]
         )
-        keys = 0 if kind == "put" else self._check_effort(steps)
+        key_count = 0 if kind == "put" else self._check_cost_limits(steps)
         for step, op, _ in steps:
             if step == PUT and op.lease:
-                self.check_lease(op.lease, op.key)
+                self.check_lease_capacity(op.lease, op.key)
             if step == PUT and op.ignore_value:
-                call.reserve(self._store.size_of(op.key))
+                call.reserve_memory(self._store.get_record_size(op.key))
         if kind != "txn" or not is_read_only(steps):
-            self._charge_reads(call, steps)
-            if keys < MIN_KEYS:
-                self._propose(kind, request, call, keys)
+            self._charge_for_value_reads(call, steps)
+            if key_count < LARGE_DELETE_MIN_KEYS:
+                self._propose(kind, request, call, key_count)
             else:
-                propose = partial(self._propose_large, kind, request, call, steps)
-                self._large_deletes.submit(call, steps, propose, keys * KEY_COST)
+                propose = partial(self._propose_large_delete, kind, request, call, steps)
+                self._large_deletes.submit(call, steps, propose, key_count * KEY_COST_BYTES)
             return
-        call.charge(keys * KEY_COST)
+        call.charge_extra_cost(key_count * KEY_COST_BYTES)
         if is_serializable(steps):
-            self._run_txn(steps, call)
+            self._run_read_only_txn(steps, call)
         else:
-            self._reads.read(self._run_txn, steps, call)
+            self._reads.read(self._run_read_only_txn, steps, call)
 
-    def _propose(self, kind: str, request: object, call: Call, keys: int) -> None:
+    def _propose(self, kind: str, request: object, call: ServerCall, key_count: int) -> None:
         """Propose a write that visits this many keys."""
-        call.charge(keys * KEY_COST)
+        call.charge_extra_cost(key_count * KEY_COST_BYTES)
         self._proposer.propose(kind, request, call)
 
-    def _propose_large(self, kind: str, request: object, call: Call, steps: Steps) -> None:
+    def _propose_large_delete(
+        self, kind: str, request: object, call: ServerCall, steps: TxnSteps
+    ) -> None:
         # The ranges may have grown while the request waited.
-        self._propose(kind, request, call, self._check_effort(steps))
+        self._propose(kind, request, call, self._check_cost_limits(steps))
 
-    def _check_effort(self, steps: Steps) -> int:
+    def _check_cost_limits(self, steps: TxnSteps) -> int:
         index = self._store.index  # replaced when a leader has sent its database
-        return check_effort(steps, index.width, self._store.size_of, index.live_size)
+        return check_txn_cost_limits(
+            steps,
+            index.estimate_keys_to_scan,
+            self._store.get_record_size,
+            index.count_keys_and_long_key_bytes,
+        )
 
-    def _charge_reads(self, call: Call, steps: Steps) -> None:
+    def _charge_for_value_reads(self, call: ServerCall, steps: TxnSteps) -> None:
         """Charge a write for the large values that it reads while all later entries wait."""
         store = self._store
-        if store.largest <= SMALL:
+        if store.max_record_size <= GUARANTEED_BYTES:
             return
         size = 0
         for kind, request, _ in steps:
             if kind == PUT and (request.prev_kv or request.ignore_value):
-                size += store.size_of(request.key)
+                size += store.get_record_size(request.key)
             elif kind == RANGE or (kind == DELETE and request.prev_kv):
                 if not request.range_end:
-                    size += store.size_of(request.key)
+                    size += store.get_record_size(request.key)
                 else:
-                    is_empty = not store.index.width(request.key, request.range_end)
-                    size += RANGE_KEYS * KEY_COST if is_empty else store.largest
-            if size >= LARGE:  # the rest is read later
+                    is_empty = not store.index.estimate_keys_to_scan(request.key, request.range_end)
+                    size += (
+                        MIN_RANGE_COST_KEYS * KEY_COST_BYTES if is_empty else store.max_record_size
+                    )
+            if size >= MAX_READ_BYTES:  # the rest is read later
                 break
-        call.charge(size)
+        call.charge_extra_cost(size)
 
-    def check_lease(self, lease: int, key: bytes) -> None:
+    def check_lease_capacity(self, lease: int, key: bytes) -> None:
         """Raise TooManyAttached if the lease has no room for this key."""
-        if not self._lessor.has_room(LeaseID(lease), key, MAX_ATTACHED, MAX_BYTES):
-            raise TooManyAttached
+        if not self._lessor.can_attach(
+            LeaseID(lease), key, MAX_KEYS_PER_LEASE, MAX_PROCESSED_BYTES
+        ):
+            raise TooManyLeaseKeysError
 
-    def txn(self, call: Call, request: pb.TxnRequest, message: bytes) -> None:
-        steps = take_apart(request, self._max_steps)
-        if not (self._quota.ample or self._no_space.lets_in(call, txn_cost(steps))):
+    def txn(self, call: ServerCall, request: pb.TxnRequest, message: bytes) -> None:
+        steps = flatten_txn(request, self._max_steps)
+        if not (
+            self._quota.has_headroom
+            or self._no_space.admit_if_within_quota(call, txn_quota_cost(steps))
+        ):
             return
-        check_txn(steps, self._max_txn_ops)
-        if len(message) >= HEAVY:
-            self._sampler.heavy(call, "/etcdserverpb.KV/Txn", _first_key(steps), len(message))
-        self._authorize("txn", steps, call)
+        validate_txn_request(steps, self._max_txn_ops)
+        if len(message) >= LARGE_MESSAGE_BYTES:
+            self._sampler.record_large_message(
+                call, "/etcdserverpb.KV/Txn", _find_first_txn_key(steps), len(message)
+            )
+        self._authorize_and_execute("txn", steps, call)
 
-    def _run_txn(self, steps: Steps, call: Call) -> None:
+    def _run_read_only_txn(self, steps: TxnSteps, call: ServerCall) -> None:
         if call.done:
             return
-        ended = self.times.read_txn()
+        on_done = self.read_latency.start_read_txn_timer()
         try:
             if self._auth.enabled:
-                self._callers.check_read("txn", steps, call)
+                self._authenticator.check_read_permission("txn", steps, call)
             body = execute_read_txn(self._store, steps, call)
         except EtcdError as error:
-            fail(call, error)
-            ended(b"")
-        except CorruptRecord as damage:
-            ended(b"")
-            _retry_after_repair(self._server, damage, call, partial(self._run_txn, steps, call))
+            send_error(call, error)
+            on_done(b"")
+        except CorruptRecordError as corruption:
+            on_done(b"")
+            _retry_after_repair(
+                self._server, corruption, call, partial(self._run_read_only_txn, steps, call)
+            )
         else:
             if isinstance(body, bytes):
-                message = self._header.field(self._store.rev) + body
+                message = self._header.encode(self._store.rev) + body
                 call.reply(message)
-                ended(message)
+                on_done(message)
             else:
-                self._long_reads.finish(call, body, was_applied=False, ended=ended)
+                self._chunked_reads.submit_deferred_response(
+                    call, body, was_applied=False, on_done=on_done
+                )
 
-    def compact(self, call: Call, request: pb.CompactionRequest, message: bytes) -> None:
-        caller = _PhysicalCompaction(call, self._server) if request.physical else call
+    def compact(self, call: ServerCall, request: pb.CompactionRequest, message: bytes) -> None:
+        caller = _PhysicalCompactionCaller(call, self._server) if request.physical else call
         self._proposer.propose("compaction", request, caller)
 
-    def range_stream(self, call: Call) -> None:
-        one_request(call, pb.RangeRequest, lambda request: self._start_stream(call, request))
+    def range_stream(self, call: ServerCall) -> None:
+        expect_single_request(
+            call, pb.RangeRequest, lambda request: self._start_range_stream(call, request)
+        )
 
-    def _start_stream(self, call: Call, request: pb.RangeRequest) -> None:
-        check_range(request)
+    def _start_range_stream(self, call: ServerCall, request: pb.RangeRequest) -> None:
+        validate_range_request(request)
         if not has_default_order(request):
-            raise RangeStreamUnsupported
+            raise RangeStreamSortUnsupportedError
         if has_revision_filters(request):
-            raise RangeStreamFiltersUnsupported
+            raise RangeStreamFiltersUnsupportedError
         stream = _RangeStream(self, self._server, call, request)
         if request.serializable:
             stream.start()
@@ -357,27 +407,29 @@ class KVService:
             self._reads.read(lambda _request, _caller: stream.start(), request, call)
 
 
-class _PhysicalCompaction:
+class _PhysicalCompactionCaller:
     """Delays the response to a compaction until the space is free on disk."""
 
-    def __init__(self, call: Call, server: Server) -> None:
+    def __init__(self, call: ServerCall, server: Server) -> None:
         self.principal = call.principal
         self._call = call
         self._server = server
 
     def reply(self, message: bytes) -> None:
-        self._server.upkeep.compactions.when_settled(lambda: self._call.reply(message))
+        self._server.maintenance.compactions.call_when_finished(lambda: self._call.reply(message))
 
     def fail(self, code: int, message: str) -> None:
         # As in etcd, errors are delayed, too. So after "compacted", a client can rely on the
         # earlier compaction being complete on disk.
-        self._server.upkeep.compactions.when_settled(lambda: self._call.fail(code, message))
+        self._server.maintenance.compactions.call_when_finished(
+            lambda: self._call.fail(code, message)
+        )
 
 
-class _OneMessage:
+class _SingleMessageStreamCaller:
     """The caller of a range whose whole response is one message of a stream."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: ServerCall) -> None:
         self.conn = call.conn
         self.principal = call.principal
         self._call = call
@@ -387,7 +439,7 @@ class _OneMessage:
         return self._call.done
 
     def reply(self, message: bytes) -> None:
-        self._call.send(delimited(1, message))
+        self._call.send(encode_delimited(1, message))
         self._call.finish()
 
     def fail(self, code: int, message: str) -> None:
@@ -399,7 +451,7 @@ class _RangeStream:
     revision."""
 
     def __init__(
-        self, service: KVService, server: Server, call: Call, request: pb.RangeRequest
+        self, service: KVService, server: Server, call: ServerCall, request: pb.RangeRequest
     ) -> None:
         self._service = service
         self._server = server
@@ -407,82 +459,84 @@ class _RangeStream:
         self._store = server.state.store
         self._call = call
         self._request = request
-        self._total = request.limit if request.limit > 0 else 1 << 62
-        self._sent = 0
+        self._max_pairs = request.limit if request.limit > 0 else 1 << 62
+        self._sent_pairs = 0
         self._chunk_size = 0  # of the next chunk, as far as it is known
         self._revision = Revision(0)
         # The auth revision at which the caller was checked, or 0 if authentication is disabled.
-        self._admitted = 0
-        self._rest = failpoint.Rest(self._resume)
+        self._auth_revision = 0
+        self._failpoint_delay = failpoint.FailpointDelay(self._schedule_next_chunk)
         self._is_scheduled = False
 
     def start(self) -> None:
         if not self._call.done:
-            self._run(self._begin)
+            self._run_step(self._authorize_and_start)
 
-    def _begin(self) -> None:
+    def _authorize_and_start(self) -> None:
         request = self._request
         if self._state.auth.enabled:
-            self._server.users.callers.check_read("range", request, self._call)
-            self._admitted = self._state.auth.revision
+            self._server.authn.authenticator.check_read_permission("range", request, self._call)
+            self._auth_revision = self._state.auth.revision
         if request.count_only:
-            self._service.answer_range(request, _OneMessage(self._call), NOT_ASKED)
+            self._service.serve_range(
+                request, _SingleMessageStreamCaller(self._call), NESTED_RANGE_WAIT
+            )
             return
-        request.limit = min(FIRST_CHUNK, self._total)
-        self._call.on_writable = self._resume
-        self._send_next()
+        request.limit = min(FIRST_CHUNK_PAIRS, self._max_pairs)
+        self._call.on_writable = self._schedule_next_chunk
+        self._send_next_if_writable()
 
-    def _run(self, step: object) -> None:
+    def _run_step(self, step: object) -> None:
         try:
             step()  # type: ignore[operator]
         except EtcdError as error:
-            fail(self._call, error)
-        except CorruptRecord as damage:
-            _retry_after_repair(self._server, damage, self._call, self._resume)
+            send_error(self._call, error)
+        except CorruptRecordError as corruption:
+            _retry_after_repair(self._server, corruption, self._call, self._schedule_next_chunk)
 
-    def _resume(self) -> None:
+    def _schedule_next_chunk(self) -> None:
         """Send the next chunk when it is this client's turn."""
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._service.shares.add(client_of(self._call), self)
+            self._service.scheduler.add(identify_client(self._call), self)
 
     def step(self) -> bool:
         self._is_scheduled = False
-        self._run(self._send_next)
+        self._run_step(self._send_next_if_writable)
         return False  # the client's other streams come first
 
     def fail(self, error: Exception) -> None:
-        break_off(self._call, "a RangeStream", error, log_failure)
+        abort_with_internal_error(self._call, "a RangeStream", error, log_request_error)
 
-    def _send_next(self) -> None:
-        if not self._call.writable(self._chunk_size):
+    def _send_next_if_writable(self) -> None:
+        if not self._call.can_write(self._chunk_size):
             return
-        if failpoint.active and self._rest.holds("beforeRangeStreamChunk"):
+        if failpoint.active and self._failpoint_delay.should_wait("beforeRangeStreamChunk"):
             return
         if self._send_chunk():
             self._call.finish()
         else:
-            self._resume()
+            self._schedule_next_chunk()
 
     def _send_chunk(self) -> bool:
         """Send the next chunk, unless it is too large for now. Return whether it was the last."""
-        if self._admitted and self._admitted != self._state.auth.revision:
+        if self._auth_revision and self._auth_revision != self._state.auth.revision:
             raise errors.AuthOldRevision
         request = self._request
-        times, began = self._service.times, perf_counter()
+        latency, started_at = self._service.read_latency, perf_counter()
         try:
-            kvs, more = first_pairs(self._store, request)
+            kvs, more = read_first_kvs(self._store, request)
         # The values are larger than those from which the number of pairs was estimated.
-        except LargeRead:
+        except ReadTooLargeError:
             # This terminates, because a single pair is read whatever its size.
             request.limit = max(1, request.limit // 4)
             return False
         except EtcdError:
-            times.failed(began, NOT_ASKED)
+            latency.record_failure(started_at, NESTED_RANGE_WAIT)
             raise
-        times.answered(began, request.range_end, NOT_ASKED)
+        latency.record_success(started_at, request.range_end, NESTED_RANGE_WAIT)
         self._chunk_size = sum(map(len, kvs))
-        if not self._call.writable(self._chunk_size):
+        if not self._call.can_write(self._chunk_size):
             return False
         if not self._revision:
             # The first chunk may be from the newest revision. All later ones must be from the same
@@ -490,29 +544,31 @@ class _RangeStream:
             self._revision = self._store.rev
             if request.revision <= 0:
                 request.revision = self._revision
-        self._sent += len(kvs)
+        self._sent_pairs += len(kvs)
         if more:
-            request.key = key_of(kvs[-1]) + b"\0"
-        last = not more or self._sent == self._total
+            request.key = decode_key(kvs[-1]) + b"\0"
+        is_last = not more or self._sent_pairs == self._max_pairs
         body = encode_kvs(kvs)
-        self._call.send(delimited(1, self._completed(body, more) if last else body))
-        request.limit = min(self._next_limit(len(body)), self._total - self._sent)
-        return last
+        self._call.send(
+            encode_delimited(1, self._encode_final_chunk(body, more) if is_last else body)
+        )
+        request.limit = min(self._compute_next_limit(len(body)), self._max_pairs - self._sent_pairs)
+        return is_last
 
-    def _next_limit(self, size: int) -> int:
+    def _compute_next_limit(self, size: int) -> int:
         """Return the number of pairs for the next chunk. It is doubled or halved if the last chunk
         was much smaller or larger than the target size."""
-        limit, aim = self._request.limit, self._server.config.max_request_bytes
-        if size < aim // 2:
+        limit, target_bytes = self._request.limit, self._server.config.max_request_bytes
+        if size < target_bytes // 2:
             return limit * 2
-        return max(1, limit // 2) if size > aim * 2 else limit
+        return max(1, limit // 2) if size > target_bytes * 2 else limit
 
-    def _completed(self, body: bytes, more: bool) -> bytes:
+    def _encode_final_chunk(self, body: bytes, more: bool) -> bytes:
         """Return the last chunk with the fields that are sent only once: header, more and count."""
-        header, count = self._state.header.field(self._revision), self._sent
+        header, count = self._state.header.encode(self._revision), self._sent_pairs
         if not more:
-            return b"%b%b%b" % (header, body, int64_field(4, count))
+            return b"%b%b%b" % (header, body, encode_int64_field(4, count))
         # The limit excludes the remaining pairs, but the count includes them.
         request = self._request
         count += self._store.count(request.key, request.range_end, request.revision).count
-        return b"%b%b%b%b" % (header, body, MORE, int64_field(4, count))
+        return b"%b%b%b%b" % (header, body, MORE_FIELD, encode_int64_field(4, count))

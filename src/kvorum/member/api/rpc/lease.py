@@ -5,21 +5,27 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvorum.common import errors, failpoint
-from kvorum.common.h2.server import Call
+from kvorum.common.h2.server import ServerCall
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb.wire import delimited, int64_field
-from kvorum.common.rounds import client_of
+from kvorum.common.pb.wire import encode_delimited, encode_int64_field
+from kvorum.common.rounds import identify_client
 from kvorum.common.types import LeaseID
 from kvorum.member.api.rpc.unary import parse_stream_message
-from kvorum.member.auth import check_known
-from kvorum.member.lease.lessor import CheckpointFirst, LeaseExpired, NotPrimary
-from kvorum.member.server.kv.quota import LEASE_COST
-from kvorum.member.server.kv.ranges import MANY, Parts, Walk
+from kvorum.member.auth import check_authenticated
+from kvorum.member.lease.lessor import (
+    CheckpointResetRequiredError,
+    LeaseExpiredError,
+    NotPrimaryError,
+)
+from kvorum.member.server.kv.quota import LEASE_COST_BYTES
+from kvorum.member.server.kv.ranges import KEYS_PER_STEP, ReadSteps, ResponseParts
 from kvorum.member.server.server import Server
 
 LEASES_PER_STEP = 250
 """How many leases are listed without a pause, which takes about a millisecond."""
-_POSITIVE = (1 << 63) - 1  # a mask, because members generate only positive lease ids, like etcd
+_POSITIVE_ID_MASK = (
+    1 << 63
+) - 1  # a mask, because members generate only positive lease ids, like etcd
 
 
 class LeaseService:
@@ -30,125 +36,139 @@ class LeaseService:
         self._lessor = server.state.lessor
         self._store = server.state.store
         self._header = server.state.header
-        self._long_reads = server.state.long_reads
-        self._no_space = server.upkeep.no_space
+        self._chunked_reads = server.state.chunked_reads
+        self._no_space = server.maintenance.no_space
         self._proposer = server.consensus.proposer
         self._auth = server.state.auth
         self._permissions = server.state.permissions
-        self._callers = server.users.callers
-        self._failures = server.telemetry.client.stream_failures
+        self._authenticator = server.authn.authenticator
+        self._stream_failures = server.telemetry.client.stream_failures
         self._loop = server.loop
-        self._leases = server.cluster_work.leases
-        self._leadership = server.cluster_work.leadership
-        self._catch_up = server.cluster_work.leases.catch_up
-        self._fast = server.config.feature_gates.enabled("FastLeaseKeepAlive")
+        self._leases = server.coordinator.leases
+        self._leadership = server.coordinator.leadership
+        self._apply_wait = server.coordinator.leases.apply_waiter
+        self._fast_keep_alive = server.config.feature_gates.is_enabled("FastLeaseKeepAlive")
 
-    def lease_grant(self, call: Call, request: pb.LeaseGrantRequest, message: bytes) -> None:
-        if not self._no_space.lets_in(call, LEASE_COST):
+    def lease_grant(self, call: ServerCall, request: pb.LeaseGrantRequest, message: bytes) -> None:
+        if not self._no_space.admit_if_within_quota(call, LEASE_COST_BYTES):
             return
         while request.ID == 0:
-            request.ID = self._proposer.ids.next() & _POSITIVE
+            request.ID = self._proposer.ids.next() & _POSITIVE_ID_MASK
         self._proposer.propose("lease_grant", request, call)
 
-    def lease_revoke(self, call: Call, request: pb.LeaseRevokeRequest, message: bytes) -> None:
+    def lease_revoke(
+        self, call: ServerCall, request: pb.LeaseRevokeRequest, message: bytes
+    ) -> None:
         self._proposer.propose("lease_revoke", request, call)
 
-    def lease_keep_alive(self, call: Call) -> None:
-        def renew(message: bytes) -> None:
+    def lease_keep_alive(self, call: ServerCall) -> None:
+        def on_keep_alive(message: bytes) -> None:
             request = parse_stream_message(call, pb.LeaseKeepAliveRequest, message)
             if request is None:
-                self._failures.with_labels("receive", "lease-keepalive").value += 1
+                self._stream_failures.with_labels("receive", "lease-keepalive").value += 1
             else:
                 # The header is created before the renewal, so that it cannot have a revision at
                 # which the lease may already be deleted.
-                head = self._header.field(self._store.rev) + int64_field(2, request.ID)
-                self._renew(call, LeaseID(request.ID), head)
+                prefix = self._header.encode(self._store.rev) + encode_int64_field(2, request.ID)
+                self._renew(call, LeaseID(request.ID), prefix)
 
-        call.on_message = renew
+        call.on_message = on_keep_alive
         # As in etcd, the call ends when the client stops sending renewals. A watch would continue.
         call.on_end = call.finish
 
-    def _renew(self, call: Call, lease: LeaseID, head: bytes) -> None:
+    def _renew(self, call: ServerCall, lease: LeaseID, prefix: bytes) -> None:
         """Renew the lease immediately if possible. This requires that this member is certainly the
         leader."""
         now = self._loop.time()
-        if self._leadership.is_sure(now) and (self._fast or self._catch_up.is_done()):
+        if self._leadership.can_skip_quorum_check(now) and (
+            self._fast_keep_alive or self._apply_wait.is_caught_up()
+        ):
             # As in etcd, with FastLeaseKeepAlive the permissions are checked only for keys that are
             # already attached to the lease on this member.
             if self._auth.enabled:
-                self._check_renewal(call, lease)
+                self._check_renew_permission(call, lease)
             try:
-                call.send(head + int64_field(3, self._lessor.renew(lease, now)))
+                call.send(prefix + encode_int64_field(3, self._lessor.renew(lease, now)))
                 return
             except errors.LeaseNotFound:
                 # A lease that is unknown here may be in an entry that is not applied yet.
-                if self._catch_up.is_done():
+                if self._apply_wait.is_caught_up():
                     # As in etcd, this is not an error: a response without a TTL means that the
                     # lease does not exist.
-                    call.send(head)
+                    call.send(prefix)
                     return
-            except (LeaseExpired, CheckpointFirst, NotPrimary):
+            except (LeaseExpiredError, CheckpointResetRequiredError, NotPrimaryError):
                 pass
         # Responses must be in the order of the renewals, so the next one has to wait.
         call.pause_reading()
-        self._server.tasks.answer(call, self._renew_slowly(call, lease, head))
+        self._server.tasks.spawn_request_handler(call, self._renew_slow_path(call, lease, prefix))
 
-    def _check_renewal(self, call: Call, lease: LeaseID) -> None:
+    def _check_renew_permission(self, call: ServerCall, lease: LeaseID) -> None:
         """Raise an `EtcdError` unless the caller has write permission for all keys of the lease."""
-        principal = self._callers.find(call)
-        check_known(principal)
+        principal = self._authenticator.identify_caller(call)
+        check_authenticated(principal)
         self._permissions.check_lease(lease, principal)
 
-    async def _renew_slowly(self, call: Call, lease: LeaseID, head: bytes) -> None:
+    async def _renew_slow_path(self, call: ServerCall, lease: LeaseID, prefix: bytes) -> None:
         if self._auth.enabled:
             # The caller needs permission for each key of the lease, and entries that are not
             # applied here yet may attach more keys.
-            await self._catch_up.until_done()
-            self._check_renewal(call, lease)
-        ttl = await self._leases.renew(lease, client_of(call))
-        call.send(head + int64_field(3, ttl))
+            await self._apply_wait.wait_until_caught_up()
+            self._check_renew_permission(call, lease)
+        ttl = await self._leases.renew(lease, identify_client(call))
+        call.send(prefix + encode_int64_field(3, ttl))
         call.resume_reading()
 
     def lease_time_to_live(
-        self, call: Call, request: pb.LeaseTimeToLiveRequest, message: bytes
+        self, call: ServerCall, request: pb.LeaseTimeToLiveRequest, message: bytes
     ) -> None:
         # A failpoint can delay the lookup, and must then not block the event loop.
-        at_once = self._leadership.raft.is_leader and self._catch_up.is_done()
-        if at_once and not request.keys and not failpoint.active:
-            self._send_time(call, self._leases.look_up(LeaseID(request.ID)))
+        can_serve_locally = self._leadership.raft.is_leader and self._apply_wait.is_caught_up()
+        if can_serve_locally and not request.keys and not failpoint.active:
+            self._send_ttl_response(call, self._leases.get_local_ttl(LeaseID(request.ID)))
         else:
-            self._server.tasks.answer(call, self._time_to_live(call, request))
+            self._server.tasks.spawn_request_handler(call, self._serve_time_to_live(call, request))
 
-    async def _time_to_live(self, call: Call, request: pb.LeaseTimeToLiveRequest) -> None:
+    async def _serve_time_to_live(
+        self, call: ServerCall, request: pb.LeaseTimeToLiveRequest
+    ) -> None:
         lease = LeaseID(request.ID)
-        found = await self._leases.time_to_live(lease, client_of(call), keys=request.keys)
-        self._send_time(call, found)
+        response = await self._leases.time_to_live(lease, identify_client(call), keys=request.keys)
+        self._send_ttl_response(call, response)
 
-    def _send_time(self, call: Call, found: pb.LeaseTimeToLiveResponse) -> None:
+    def _send_ttl_response(self, call: ServerCall, response: pb.LeaseTimeToLiveResponse) -> None:
         if self._auth.enabled:
             # etcd once showed the keys of a lease to users without read permission
             # (CVE-2023-32082).
-            self._permissions.check_reading(found.keys, self._callers.find(call))
-        call.reply(self._header.field(self._store.rev) + found.SerializeToString())
+            self._permissions.check_keys_readable(
+                response.keys, self._authenticator.identify_caller(call)
+            )
+        call.reply(self._header.encode(self._store.rev) + response.SerializeToString())
 
-    def lease_leases(self, call: Call, request: pb.LeaseLeasesRequest, message: bytes) -> None:
+    def lease_leases(
+        self, call: ServerCall, request: pb.LeaseLeasesRequest, message: bytes
+    ) -> None:
         principal = call.principal
-        guarded = self._auth.enabled and not self._auth.is_root(principal)
-        self._long_reads.answer(call, lambda moment: self._list(call if guarded else None))
+        needs_check = self._auth.enabled and not self._auth.is_root(principal)
+        self._chunked_reads.submit_read(
+            call, lambda snapshot: self._list_leases(call if needs_check else None)
+        )
 
-    def _list(self, reader: Call | None) -> Walk:
+    def _list_leases(self, reader: ServerCall | None) -> ReadSteps:
         """Iterate over all leases, in steps. If ``reader`` is set, raise an error unless it has
         read permission for the keys of every lease."""
-        parts: Parts = []
-        for ids in self._lessor.leases(LEASES_PER_STEP):
+        parts: ResponseParts = []
+        for ids in self._lessor.iter_id_batches(LEASES_PER_STEP):
             if reader is not None:
                 for lease in ids:
-                    yield from self._check_keys(lease, reader)
-            parts.append(b"".join(delimited(2, int64_field(1, lease)) for lease in ids))
+                    yield from self._check_key_read_permissions(lease, reader)
+            parts.append(
+                b"".join(encode_delimited(2, encode_int64_field(1, lease)) for lease in ids)
+            )
             yield len(parts[-1])
         return parts
 
-    def _check_keys(self, lease: LeaseID, reader: Call) -> Iterator[None]:
-        for keys in self._lessor.keys(lease, MANY):
-            self._permissions.check_reading(keys, self._callers.find(reader))
+    def _check_key_read_permissions(self, lease: LeaseID, reader: ServerCall) -> Iterator[None]:
+        for keys in self._lessor.iter_key_batches(lease, KEYS_PER_STEP):
+            self._permissions.check_keys_readable(keys, self._authenticator.identify_caller(reader))
             yield

@@ -6,43 +6,43 @@ from typing import Final
 
 from kvorum.common import errors
 from kvorum.common.errors import Code
-from kvorum.common.h2.server import Call
+from kvorum.common.h2.server import ServerCall
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import v3lockpb as lockpb
-from kvorum.member.api.rpc.queues import Queues, carry_out
+from kvorum.member.api.rpc.queues import LockQueueManager, run_concurrency_handler
 from kvorum.member.server.server import Server
 
-EXPIRED: Final = "mutex: session is expired"
+SESSION_EXPIRED_MESSAGE: Final = "mutex: session is expired"
 
 
 class LockService:
     """Lock and Unlock. The holder of a lock is the owner of the oldest key below the lock's
     name."""
 
-    def __init__(self, server: Server, queues: Queues) -> None:
+    def __init__(self, server: Server, queues: LockQueueManager) -> None:
         self._server = server
         self._queues = queues
 
-    def lock(self, call: Call, request: lockpb.LockRequest) -> None:
+    def lock(self, call: ServerCall, request: lockpb.LockRequest) -> None:
         # This call waits for other clients, and must not prevent its own client from unlocking.
-        call.settle()
-        carry_out(self._server, call, lambda: self._lock(call, request))
+        call.exclude_from_inflight()
+        run_concurrency_handler(self._server, call, lambda: self._lock(call, request))
 
-    async def _lock(self, call: Call, request: lockpb.LockRequest) -> None:
-        place = await self._queues.enter(call, request.name, request.lease)
-        header = await self._queues.until_first(call, place)
+    async def _lock(self, call: ServerCall, request: lockpb.LockRequest) -> None:
+        entry = await self._queues.enqueue(call, request.name, request.lease)
+        header = await self._queues.wait_until_first(call, entry)
         if header is None:
-            call.fail(Code.UNKNOWN, EXPIRED)
+            call.fail(Code.UNKNOWN, SESSION_EXPIRED_MESSAGE)
         else:
-            call.reply(lockpb.LockResponse(header=header, key=place.key).SerializeToString())
+            call.reply(lockpb.LockResponse(header=header, key=entry.key).SerializeToString())
 
-    def unlock(self, call: Call, request: lockpb.UnlockRequest) -> None:
-        carry_out(self._server, call, lambda: self._unlock(call, request.key))
+    def unlock(self, call: ServerCall, request: lockpb.UnlockRequest) -> None:
+        run_concurrency_handler(self._server, call, lambda: self._unlock(call, request.key))
 
-    async def _unlock(self, call: Call, key: bytes) -> None:
+    async def _unlock(self, call: ServerCall, key: bytes) -> None:
         if not key:
             raise errors.EmptyKey
         # As in etcd, the key is not checked: it does not have to belong to a lock.
         delete = pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key))
-        answer = await self._queues.commit(call, pb.TxnRequest(success=[delete]))
-        call.reply(lockpb.UnlockResponse(header=answer.header).SerializeToString())
+        response = await self._queues.commit_txn(call, pb.TxnRequest(success=[delete]))
+        call.reply(lockpb.UnlockResponse(header=response.header).SerializeToString())

@@ -6,23 +6,23 @@ from typing import Final
 
 from kvorum.common import errors
 from kvorum.common.errors import Code
-from kvorum.common.h2.server import Call
+from kvorum.common.h2.server import ServerCall
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb.wire import int64_field
-from kvorum.common.rounds import client_of
+from kvorum.common.pb.wire import encode_int64_field
+from kvorum.common.rounds import identify_client
 from kvorum.common.types import MemberID
-from kvorum.member.alarm import alarm_name
-from kvorum.member.server.places import Places
+from kvorum.member.alarm import get_alarm_name
+from kvorum.member.server.places import JobLimiter
 from kvorum.member.server.server import Server
 from kvorum.member.server.upkeep.defragment import defragment
 from kvorum.version import ETCD_VERSION
 
-HASHES: Final = 2
+MAX_CONCURRENT_HASHES: Final = 2
 """Number of hashes to compute at the same time. Each reads the whole database, in one of the
 threads that snapshots also need."""
-MAX_WAITING: Final = 1000
+MAX_WAITING_HASHES: Final = 1000
 """Maximum number of waiting hash requests."""
-_ACTIONS = frozenset(pb.AlarmRequest.AlarmAction.values())
+_ALARM_ACTIONS = frozenset(pb.AlarmRequest.AlarmAction.values())
 
 
 class MaintenanceService:
@@ -30,11 +30,11 @@ class MaintenanceService:
 
     def __init__(self, server: Server) -> None:
         self._server = server
-        self._hashes = Places(HASHES, MAX_WAITING)
+        self._hash_limiter = JobLimiter(MAX_CONCURRENT_HASHES, MAX_WAITING_HASHES)
 
-    def alarm(self, call: Call, request: pb.AlarmRequest) -> None:
+    def alarm(self, call: ServerCall, request: pb.AlarmRequest) -> None:
         # etcd members crash if they find an unknown action in the log, so it must not get there.
-        if request.action not in _ACTIONS:
+        if request.action not in _ALARM_ACTIONS:
             call.fail(Code.INVALID_ARGUMENT, f"unknown alarm action {request.action}")
             return
         # Every user may read the alarms.
@@ -42,7 +42,7 @@ class MaintenanceService:
             self._server.state.auth.check_root(call.principal)
         self._server.consensus.proposer.propose("alarm", request, call)
 
-    def status(self, call: Call, request: pb.StatusRequest) -> None:
+    def status(self, call: ServerCall, request: pb.StatusRequest) -> None:
         server = self._server
         response = pb.StatusResponse(
             version=ETCD_VERSION,
@@ -53,7 +53,7 @@ class MaintenanceService:
             raftAppliedIndex=server.consensus.applier.index,
             raftTerm=server.consensus.raft.term,
             isLearner=server.state.cluster.is_learner(),
-            storageVersion=server.cluster_work.storage_version(),
+            storageVersion=server.coordinator.storage_version(),
             dbSizeQuota=server.state.quota.limit,
         )
         target = server.state.cluster.downgrade_target
@@ -62,40 +62,40 @@ class MaintenanceService:
         if not server.consensus.raft.leader:
             response.errors.append(errors.NoLeader.message)
         for alarm in server.state.alarms.get():
-            kind = alarm_name(alarm.alarm)
+            kind = get_alarm_name(alarm.alarm)
             # The trailing space is etcd's: this is how its messages are printed up to 3.6.
             response.errors.append(f"memberID:{alarm.memberID} alarm:{kind} ")
         server.state.reply(call, response)
 
-    async def defragment(self, call: Call, request: pb.DefragmentRequest) -> None:
+    async def defragment(self, call: ServerCall, request: pb.DefragmentRequest) -> None:
         state = self._server.state
         await defragment(state.backend, state.quota)
         # As in etcd, this response has no header.
         call.reply(b"")
 
-    async def hash(self, call: Call, request: pb.HashRequest) -> None:
+    async def hash(self, call: ServerCall, request: pb.HashRequest) -> None:
         state = self._server.state
-        async with self._hashes.one_for(client_of(call)):
+        async with self._hash_limiter.acquire_slot(identify_client(call)):
             digest = await state.backend.hash()
         state.reply(call, pb.HashResponse(hash=digest))
 
-    async def hash_kv(self, call: Call, request: pb.HashKVRequest) -> None:
-        async with self._hashes.one_for(client_of(call)):
-            found, current = await self._server.state.store.hash_kv(request.revision)
+    async def hash_kv(self, call: ServerCall, request: pb.HashKVRequest) -> None:
+        async with self._hash_limiter.acquire_slot(identify_client(call)):
+            result, current_rev = await self._server.state.store.hash_kv(request.revision)
         body = b"%b%b%b" % (
-            int64_field(2, found.hash),
-            int64_field(3, found.compact_rev),
-            int64_field(4, found.rev),
+            encode_int64_field(2, result.hash),
+            encode_int64_field(3, result.compact_rev),
+            encode_int64_field(4, result.rev),
         )
-        call.reply(self._server.state.header.field(current) + body)
+        call.reply(self._server.state.header.encode(current_rev) + body)
 
-    async def move_leader(self, call: Call, request: pb.MoveLeaderRequest) -> None:
-        await self._server.cluster_work.members.move_leader(MemberID(request.targetID))
+    async def move_leader(self, call: ServerCall, request: pb.MoveLeaderRequest) -> None:
+        await self._server.coordinator.members.move_leader(MemberID(request.targetID))
         # As in etcd, this response has no header.
         call.reply(b"")
 
-    async def downgrade(self, call: Call, request: pb.DowngradeRequest) -> None:
-        downgrades = self._server.cluster_work.downgrades
+    async def downgrade(self, call: ServerCall, request: pb.DowngradeRequest) -> None:
+        downgrades = self._server.coordinator.downgrades
         if request.action == pb.DowngradeRequest.VALIDATE:
             version = await downgrades.validate(request.version)
         elif request.action == pb.DowngradeRequest.ENABLE:

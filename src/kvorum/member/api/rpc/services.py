@@ -7,16 +7,16 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
-from kvorum.common.h2.server import Call, Method
-from kvorum.member.api.methods import METHODS, MethodKind, Rpc
+from kvorum.common.h2.server import GrpcMethod, ServerCall
+from kvorum.member.api.methods import METHODS, MethodSpec, StreamingKind
 from kvorum.member.api.rpc.health import HealthService
 from kvorum.member.api.rpc.kv import KVService
 from kvorum.member.api.rpc.lease import LeaseService
-from kvorum.member.api.rpc.unary import unary
+from kvorum.member.api.rpc.unary import make_unary_method
 from kvorum.member.api.rpc.watch import WatchService
-from kvorum.member.server.kv.refusals import most_steps
+from kvorum.member.server.kv.refusals import get_max_txn_steps
 from kvorum.member.server.server import Server
-from kvorum.member.server.tasks import Tasks
+from kvorum.member.server.tasks import TaskManager
 
 if TYPE_CHECKING:
     from kvorum.member.api.rpc.auth import AuthService
@@ -25,15 +25,15 @@ if TYPE_CHECKING:
     from kvorum.member.api.rpc.insight import InsightService
     from kvorum.member.api.rpc.lock import LockService
     from kvorum.member.api.rpc.maintenance import MaintenanceService
-    from kvorum.member.api.rpc.queues import Queues
+    from kvorum.member.api.rpc.queues import LockQueueManager
     from kvorum.member.api.rpc.snapshot import SnapshotService
 
-_LOADED_AT_START: Final = frozenset(
+_EAGER_SERVICES: Final = frozenset(
     ("etcdserverpb.KV", "etcdserverpb.Watch", "etcdserverpb.Lease", "grpc.health.v1.Health")
 )
 
 
-class Services:
+class ServiceRegistry:
     """The objects whose methods handle calls. Many members never use the services that are
     properties, so these are loaded by their first call, which shortens the start."""
 
@@ -72,13 +72,13 @@ class Services:
     def lock(self) -> LockService:
         from kvorum.member.api.rpc.lock import LockService
 
-        return LockService(self._server, self._queues)
+        return LockService(self._server, self._lock_queues)
 
     @cached_property
     def election(self) -> ElectionService:
         from kvorum.member.api.rpc.election import ElectionService
 
-        return ElectionService(self._server, self._queues)
+        return ElectionService(self._server, self._lock_queues)
 
     @cached_property
     def insight(self) -> InsightService:
@@ -87,33 +87,39 @@ class Services:
         return InsightService(self._server)
 
     @cached_property
-    def _queues(self) -> Queues:
-        from kvorum.member.api.rpc.queues import Queues
+    def _lock_queues(self) -> LockQueueManager:
+        from kvorum.member.api.rpc.queues import LockQueueManager
 
-        return Queues(self._server, self.kv)
+        return LockQueueManager(self._server, self.kv)
 
 
-def build_methods(server: Server, health: HealthService) -> dict[str, Method]:
+def build_method_table(server: Server, health: HealthService) -> dict[str, GrpcMethod]:
     """Return all methods by path."""
-    services = Services(server, health)
+    services = ServiceRegistry(server, health)
     methods = {}
     for path, rpc in METHODS.items():
-        is_loaded = rpc.service in _LOADED_AT_START
-        handler = rpc.handler(services) if is_loaded else _on_demand(rpc, services, server.tasks)
-        if rpc.kind is MethodKind.UNARY:
-            methods[path] = unary(rpc.request, handler, most_steps(server.config.max_txn_ops))
+        is_eager = rpc.service in _EAGER_SERVICES
+        handler = (
+            rpc.handler(services) if is_eager else _make_lazy_handler(rpc, services, server.tasks)
+        )
+        if rpc.kind is StreamingKind.UNARY:
+            methods[path] = make_unary_method(
+                rpc.request, handler, get_max_txn_steps(server.config.max_txn_ops)
+            )
         else:
-            methods[path] = Method(handler, streaming=True)
+            methods[path] = GrpcMethod(handler, streaming=True)
     return methods
 
 
-def _on_demand(rpc: Rpc, services: Services, tasks: Tasks) -> Callable[..., None]:
+def _make_lazy_handler(
+    rpc: MethodSpec, services: ServiceRegistry, tasks: TaskManager
+) -> Callable[..., None]:
     """Return the handler of a method whose service may not be loaded yet. In these services,
     handlers can be coroutines, and do not receive the encoded request."""
 
-    def handle(call: Call, *request: object) -> None:
-        work = rpc.handler(services)(call, *request[:1])
-        if work is not None:
-            tasks.answer(call, work)
+    def handle_call(call: ServerCall, *request: object) -> None:
+        coro = rpc.handler(services)(call, *request[:1])
+        if coro is not None:
+            tasks.spawn_request_handler(call, coro)
 
-    return handle
+    return handle_call

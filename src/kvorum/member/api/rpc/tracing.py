@@ -15,21 +15,21 @@ from google.protobuf.message import DecodeError
 
 from kvorum.common.config import ServerConfig
 from kvorum.common.errors import Code
-from kvorum.common.h2.server import Call, Method
+from kvorum.common.h2.server import GrpcMethod, ServerCall
 from kvorum.common.log import get_logger
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.api.methods import METHODS
 from kvorum.member.server.errors import StartError
 
-SEND_SECONDS: Final = 2.0
+EXPORT_TIMEOUT_SECONDS: Final = 2.0
 """Timeout in seconds for sending one batch of spans. If the collector does not respond, stopping
 the member can take this long."""
 
-_MISSING: Final = (
+_MISSING_LIBRARY_MESSAGE: Final = (
     "--enable-distributed-tracing needs libraries that are not installed: "
     "pip install 'kvorum[tracing]'"
 )
-_FAULTS: Final = (
+_SERVER_ERROR_CODES: Final = (
     Code.UNKNOWN,
     Code.DEADLINE_EXCEEDED,
     Code.UNIMPLEMENTED,
@@ -42,20 +42,20 @@ error."""
 
 lg = get_logger()
 
-MAX_KEY: Final = 1000
+MAX_KEY_BYTES: Final = 1000
 """Maximum bytes of a key in a span, because many spans wait in memory until they are sent."""
 
 SpanAttributes = dict[str, str | int | bool]
 
 
-def _text(key: bytes) -> str:
-    return key[:MAX_KEY].decode("utf-8", "replace")
+def _format_key(key: bytes) -> str:
+    return key[:MAX_KEY_BYTES].decode("utf-8", "replace")
 
 
-def _of_range(request: pb.RangeRequest) -> SpanAttributes:
+def _build_range_attributes(request: pb.RangeRequest) -> SpanAttributes:
     return {
-        "range_begin": _text(request.key),
-        "range_end": _text(request.range_end),
+        "range_begin": _format_key(request.key),
+        "range_end": _format_key(request.range_end),
         "rev": request.revision,
         "limit": request.limit,
         "count_only": request.count_only,
@@ -63,7 +63,7 @@ def _of_range(request: pb.RangeRequest) -> SpanAttributes:
     }
 
 
-def _of_txn(request: pb.TxnRequest) -> SpanAttributes:
+def _build_txn_attributes(request: pb.TxnRequest) -> SpanAttributes:
     first_key, first_type, first_lease = b"", "", 0
     for operation in request.success[:1]:
         kind = operation.WhichOneof("request") or ""
@@ -71,59 +71,70 @@ def _of_txn(request: pb.TxnRequest) -> SpanAttributes:
         first_key = getattr(getattr(operation, kind), "key", b"") if kind else b""
         first_lease = operation.request_put.lease if first_type == "put" else -1
     return {
-        "compare_first_key": _text(request.compare[0].key) if request.compare else "",
-        "success_first_key": _text(first_key),
+        "compare_first_key": _format_key(request.compare[0].key) if request.compare else "",
+        "success_first_key": _format_key(first_key),
         "success_first_type": first_type,
         "success_first_lease": first_lease,
         "compare_len": len(request.compare),
         "success_len": len(request.success),
         "failure_len": len(request.failure),
-        "read_only": _only_reads(request),
+        "read_only": _is_read_only_txn(request),
     }
 
 
-def _only_reads(request: pb.TxnRequest) -> bool:
+def _is_read_only_txn(request: pb.TxnRequest) -> bool:
     return all(
         operation.HasField("request_range") for operation in (*request.success, *request.failure)
     )
 
 
-class _Inner(NamedTuple):
+class _ChildSpanSpec(NamedTuple):
     """A span within that of the call, for the work that the request causes. etcd has such a span
     for these methods."""
 
     name: str
-    describe: Callable[[Any], SpanAttributes]
-    is_logged: Callable[[Any], bool] = lambda request: True
+    get_attributes: Callable[[Any], SpanAttributes]
+    is_proposed: Callable[[Any], bool] = lambda request: True
     """Whether the request goes through the log."""
 
 
-_INNER: Final = {
-    "/etcdserverpb.KV/Range": _Inner("range", _of_range, lambda request: False),
-    "/etcdserverpb.KV/Put": _Inner("put", lambda request: {"key": _text(request.key)}),
-    "/etcdserverpb.KV/DeleteRange": _Inner(
-        "delete_range",
-        lambda request: {"range_begin": _text(request.key), "range_end": _text(request.range_end)},
+_CHILD_SPANS: Final = {
+    "/etcdserverpb.KV/Range": _ChildSpanSpec(
+        "range", _build_range_attributes, lambda request: False
     ),
-    "/etcdserverpb.KV/Txn": _Inner("txn", _of_txn, lambda request: not _only_reads(request)),
-    "/etcdserverpb.KV/Compact": _Inner(
+    "/etcdserverpb.KV/Put": _ChildSpanSpec(
+        "put", lambda request: {"key": _format_key(request.key)}
+    ),
+    "/etcdserverpb.KV/DeleteRange": _ChildSpanSpec(
+        "delete_range",
+        lambda request: {
+            "range_begin": _format_key(request.key),
+            "range_end": _format_key(request.range_end),
+        },
+    ),
+    "/etcdserverpb.KV/Txn": _ChildSpanSpec(
+        "txn", _build_txn_attributes, lambda request: not _is_read_only_txn(request)
+    ),
+    "/etcdserverpb.KV/Compact": _ChildSpanSpec(
         "compact", lambda request: {"is_physical": request.physical, "rev": request.revision}
     ),
-    "/etcdserverpb.Lease/LeaseGrant": _Inner(
+    "/etcdserverpb.Lease/LeaseGrant": _ChildSpanSpec(
         "lease_grant", lambda request: {"id": request.ID, "ttl": request.TTL}
     ),
-    "/etcdserverpb.Lease/LeaseRevoke": _Inner("lease_revoke", lambda request: {"id": request.ID}),
+    "/etcdserverpb.Lease/LeaseRevoke": _ChildSpanSpec(
+        "lease_revoke", lambda request: {"id": request.ID}
+    ),
 }
 
 
-class _Open(NamedTuple):
+class _TracedRequest(NamedTuple):
     """A traced call: its request, and when the handler received it, in nanoseconds."""
 
     message: bytes
-    began: int
+    started_ns: int
 
 
-class Tracing:
+class RpcTracer:
     """Traces the calls of a member. A call belongs to the trace that its client specifies in the
     metadata ``traceparent``. Calls without one start a new trace at the configured sampling rate,
     in calls per million."""
@@ -139,115 +150,118 @@ class Tracing:
             from opentelemetry.sdk.trace.sampling import ParentBased, TraceIdRatioBased
             from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
         except ImportError as error:
-            raise StartError(_MISSING) from error
-        named = {"service.name": config.distributed_tracing_service_name}
+            raise StartError(_MISSING_LIBRARY_MESSAGE) from error
+        attributes = {"service.name": config.distributed_tracing_service_name}
         if config.distributed_tracing_instance_id:
-            named["service.instance.id"] = config.distributed_tracing_instance_id
-        _log_what_fails()
+            attributes["service.instance.id"] = config.distributed_tracing_instance_id
+        _forward_otel_warnings()
         self._provider = TracerProvider(
             sampler=ParentBased(TraceIdRatioBased(config.distributed_tracing_sampling_rate / 1e6)),
-            resource=Resource(named),
+            resource=Resource(attributes),
             # The member shuts it down itself. On process exit, it would wait for the collector
             # again.
             shutdown_on_exit=False,
         )
         # As in etcd, the connection to the collector does not use TLS.
         exporter = OTLPSpanExporter(
-            config.distributed_tracing_address, insecure=True, timeout=SEND_SECONDS
+            config.distributed_tracing_address, insecure=True, timeout=EXPORT_TIMEOUT_SECONDS
         )
         self._provider.add_span_processor(BatchSpanProcessor(exporter))
         self._tracer = self._provider.get_tracer("kvorum")
-        self._context = TraceContextTextMapPropagator().extract
-        self._library: Any = trace
-        self._common = _address(config)
-        self._open: dict[Call, _Open] = {}
+        self._extract_context = TraceContextTextMapPropagator().extract
+        self._trace_api: Any = trace
+        self._common_attributes = _build_address_attributes(config)
+        self._requests: dict[ServerCall, _TracedRequest] = {}
 
-    def follow(self, methods: Mapping[str, Method]) -> None:
+    def instrument_methods(self, methods: Mapping[str, GrpcMethod]) -> None:
         """Trace the calls of these methods. Call this before any of them is served, and before
-        `Interceptors` wraps the handlers."""
+        `InterceptorChain` wraps the handlers."""
         for path, method in methods.items():
-            method.watch = self._watch(path, method.watch)
-            if path in _INNER:
-                method.handler = self._remembering(method.handler)
+            method.observer = self._make_span_hook(path, method.observer)
+            if path in _CHILD_SPANS:
+                method.handler = self._wrap_with_request_recording(method.handler)
 
     def close(self) -> None:
-        """Send the remaining spans. This takes up to `SEND_SECONDS`."""
+        """Send the remaining spans. This takes up to `EXPORT_TIMEOUT_SECONDS`."""
         self._provider.shutdown()
 
-    def _watch(
-        self, path: str, other: Callable[[Call], Callable[[], None]] | None
-    ) -> Callable[[Call], Callable[[], None]]:
+    def _make_span_hook(
+        self, path: str, previous_hook: Callable[[ServerCall], Callable[[], None]] | None
+    ) -> Callable[[ServerCall], Callable[[], None]]:
         """Return the function that starts the span of each call. A method has only one watch
-        function, so this one also calls the previous one, ``other``."""
+        function, so this one also calls the previous one, ``previous_hook``."""
         name = path[1:]
-        attributes = {"rpc.system.name": "grpc", "rpc.method": name, **self._common}
+        attributes = {"rpc.system.name": "grpc", "rpc.method": name, **self._common_attributes}
 
-        def begun(call: Call) -> Callable[[], None]:
-            other_ended = other(call) if other is not None else None
+        def on_call_start(call: ServerCall) -> Callable[[], None]:
+            previous_on_end = previous_hook(call) if previous_hook is not None else None
             span = self._tracer.start_span(
-                name, self._context(dict(call.metadata)), self._library.SpanKind.SERVER, attributes
+                name,
+                self._extract_context(dict(call.metadata)),
+                self._trace_api.SpanKind.SERVER,
+                attributes,
             )
 
-            def ended() -> None:
-                self._end(call, span)
-                if other_ended is not None:
-                    other_ended()
+            def on_call_end() -> None:
+                self._end_span(call, span)
+                if previous_on_end is not None:
+                    previous_on_end()
 
-            return ended
+            return on_call_end
 
-        return begun
+        return on_call_start
 
-    def _remembering(self, handler: Callable[..., Any]) -> Callable[..., Any]:
-        def handle(call: Call, message: bytes) -> None:
-            self._open[call] = _Open(message, time.time_ns())
+    def _wrap_with_request_recording(self, handler: Callable[..., Any]) -> Callable[..., Any]:
+        def record_and_handle(call: ServerCall, message: bytes) -> None:
+            self._requests[call] = _TracedRequest(message, time.time_ns())
             handler(call, message)
 
-        return handle
+        return record_and_handle
 
-    def _end(self, call: Call, span: Any) -> None:
-        opened = self._open.pop(call, None)
+    def _end_span(self, call: ServerCall, span: Any) -> None:
+        traced = self._requests.pop(call, None)
         if not span.is_recording():
             return
         code = Code(call.code)
         # Invalid requests are rejected before any work starts.
-        if opened is not None and code is not Code.INVALID_ARGUMENT:
-            self._add_inner(call.path, opened, span)
+        if traced is not None and code is not Code.INVALID_ARGUMENT:
+            self._add_child_span(call.path, traced, span)
         span.set_attribute("rpc.response.status_code", code.name)
-        if code in _FAULTS:
-            span.set_status(self._library.StatusCode.ERROR)
+        if code in _SERVER_ERROR_CODES:
+            span.set_status(self._trace_api.StatusCode.ERROR)
         span.end()
 
-    def _add_inner(self, path: str, opened: _Open, outer: Any) -> None:
-        inner = _INNER[path]
+    def _add_child_span(self, path: str, traced: _TracedRequest, parent: Any) -> None:
+        spec = _CHILD_SPANS[path]
         try:
-            request = METHODS[path].request.FromString(opened.message)
+            request = METHODS[path].request.FromString(traced.message)
         except DecodeError:
             return
         span = self._tracer.start_span(
-            inner.name,
-            self._library.set_span_in_context(outer),
-            attributes=inner.describe(request),
-            start_time=opened.began,
+            spec.name,
+            self._trace_api.set_span_in_context(parent),
+            attributes=spec.get_attributes(request),
+            start_time=traced.started_ns,
         )
-        if inner.is_logged(request):
-            span.add_event("Send raft proposal", timestamp=opened.began)
+        if spec.is_proposed(request):
+            span.add_event("Send raft proposal", timestamp=traced.started_ns)
             span.add_event("Receive raft result")
         span.end()
 
 
-def _address(config: ServerConfig) -> SpanAttributes:
+def _build_address_attributes(config: ServerConfig) -> SpanAttributes:
     """Return the member's address and port, as far as they are known from its settings."""
     url = config.listen_client_urls[0]
     if url.is_unix:
         return {}
-    everywhere = url.host in ("0.0.0.0", "::")
-    return {"server.port": url.port, **({} if everywhere else {"server.address": url.host})}
+    is_wildcard = url.host in ("0.0.0.0", "::")
+    return {"server.port": url.port, **({} if is_wildcard else {"server.address": url.host})}
 
 
-def _log_what_fails() -> None:
+def _forward_otel_warnings() -> None:
     """Write the library's warnings to the member's log."""
 
-    class ToLog(logging.Handler):
+    class ForwardingLogHandler(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
             lg.warn("failed to send traces", error=record.getMessage())
 
@@ -255,4 +269,4 @@ def _log_what_fails() -> None:
     # The ``kvorum`` program has a handler for all libraries, which would write each line a second
     # time.
     logger.propagate = False
-    logger.handlers = [ToLog(logging.WARNING)]
+    logger.handlers = [ForwardingLogHandler(logging.WARNING)]

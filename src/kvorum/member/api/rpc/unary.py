@@ -12,38 +12,38 @@ from google.protobuf.message import DecodeError, Message
 
 from kvorum.common import errors
 from kvorum.common.errors import Code, EtcdError
-from kvorum.common.h2.server import Call, Method
+from kvorum.common.h2.server import GrpcMethod, ServerCall
 from kvorum.common.h2.server.call import REQUEST_COPIES
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import lenient
-from kvorum.common.pb.fields import count_fields, layout_of
-from kvorum.member.server.consensus.proposer import fail
+from kvorum.common.pb.fields import count_fields, get_message_layout
+from kvorum.member.server.consensus.proposer import send_error
 from kvorum.member.server.kv.puts import parse_put
-from kvorum.member.server.kv.refusals import MAX_OPERATIONS
-from kvorum.member.server.tasks import Tasks, Work
+from kvorum.member.server.kv.refusals import MAX_TOTAL_TXN_OPS
+from kvorum.member.server.tasks import TaskCoroutine, TaskManager
 
 RequestT = TypeVar("RequestT", bound=Message)
 
-_CARDINALITY: Final = "cardinality violation: "
+_CARDINALITY_ERROR_PREFIX: Final = "cardinality violation: "
 
 MAX_FIELDS: Final = 2_000
 """Maximum number of fields in a request other than a transaction. Each element of a list is one."""
-FIELDS_PER_STEP: Final = 10
+MAX_FIELDS_PER_TXN_STEP: Final = 10
 """How many fields a transaction may have, on average, for each of the steps that it may have."""
-FIELD_MEMORY: Final = 256
+FIELD_MEMORY_BYTES: Final = 256
 """The bytes for a parsed field, including its share of a transaction's steps."""
-TASK_MEMORY: Final = 12288
+TASK_MEMORY_BYTES: Final = 12288
 """The bytes for a task that serves a call, with its coroutines and futures."""
-_FEW_BYTES: Final = 512
+_SMALL_REQUEST_BYTES: Final = 512
 """The fields of a request of this size are not worth counting."""
 
-RequestHandler = Callable[[Call, Any, bytes], None]
+RequestHandler = Callable[[ServerCall, Any, bytes], None]
 """Executes a request. It replies to the call, immediately or later, or raises an `EtcdError`. The
 bytes are the request as the client sent it."""
 
 
-def check_fields(
-    request_type: type[Message], message: bytes, max_steps: int = MAX_OPERATIONS
+def check_field_count(
+    request_type: type[Message], message: bytes, max_steps: int = MAX_TOTAL_TXN_OPS
 ) -> int:
     """Return how many bytes a request needs for its fields once it is parsed. ``max_steps`` is the
     limit for a transaction.
@@ -51,131 +51,137 @@ def check_fields(
     Raises:
         errors.TooManyOps, errors.RequestTooLarge: it has too many fields to be parsed.
     """
-    if len(message) <= _FEW_BYTES:
+    if len(message) <= _SMALL_REQUEST_BYTES:
         return 0
-    layout = layout_of(request_type.DESCRIPTOR)
+    layout = get_message_layout(request_type.DESCRIPTOR)
     if layout.is_flat:
         return 0
     is_txn = request_type is pb.TxnRequest
-    most = max_steps * FIELDS_PER_STEP if is_txn else MAX_FIELDS
-    count = count_fields(layout, message, most)
-    if count > most:
+    max_fields = max_steps * MAX_FIELDS_PER_TXN_STEP if is_txn else MAX_FIELDS
+    count = count_fields(layout, message, max_fields)
+    if count > max_fields:
         raise errors.TooManyOps if is_txn else errors.RequestTooLarge
-    return count * FIELD_MEMORY
+    return count * FIELD_MEMORY_BYTES
 
 
-def unary(
-    request_type: type[RequestT], handler: RequestHandler, max_steps: int = MAX_OPERATIONS
-) -> Method:
-    """Return a method that takes one request of this type. ``max_steps`` is for `check_fields`."""
-    parse = _parser(request_type)
-    is_flat = layout_of(request_type.DESCRIPTOR).is_flat
+def make_unary_method(
+    request_type: type[RequestT], handler: RequestHandler, max_steps: int = MAX_TOTAL_TXN_OPS
+) -> GrpcMethod:
+    """Return a method that takes one request of this type. ``max_steps`` is for `check_field_count`."""
+    parse = _select_parser(request_type)
+    is_flat = get_message_layout(request_type.DESCRIPTOR).is_flat
 
-    def handle(call: Call, message: bytes) -> None:
-        if not is_flat and len(message) > _FEW_BYTES:
+    def parse_and_handle(call: ServerCall, message: bytes) -> None:
+        if not is_flat and len(message) > _SMALL_REQUEST_BYTES:
             try:
-                call.reserve(check_fields(request_type, message, max_steps))
+                call.reserve_memory(check_field_count(request_type, message, max_steps))
             except EtcdError as error:
-                fail(call, error)
+                send_error(call, error)
                 return
         try:
             try:
                 request = parse(message)
             except DecodeError as error:
                 # The C parser rejects deeply nested transactions, but etcd accepts them.
-                request = lenient.deeper(request_type, message, error)
+                request = lenient.decode_deeply_nested(request_type, message, error)
         except DecodeError as error:
             call.fail(Code.INTERNAL, f"grpc: error unmarshalling request: {error}")
             return
         try:
             handler(call, request, message)
         except EtcdError as error:
-            fail(call, error)
+            send_error(call, error)
 
-    return Method(handle, streaming=False)
+    return GrpcMethod(parse_and_handle, streaming=False)
 
 
-def _parser(request_type: type[Message]) -> Callable[[bytes], Any]:
+def _select_parser(request_type: type[Message]) -> Callable[[bytes], Any]:
     if request_type is pb.PutRequest:
         return parse_put
     if not request_type.DESCRIPTOR.fields:
         # For a type without fields, the C parser accepts a field with the number 0, which is
         # malformed. An etcd member that finds this in the log crashes.
-        return partial(lenient.decode, request_type, most=lenient.MOST)
+        return partial(lenient.decode_leniently, request_type, max_fields=lenient.MAX_CLIENT_FIELDS)
     return request_type.FromString
 
 
 def parse_stream_message(
-    call: Call, request_type: type[RequestT], message: bytes
+    call: ServerCall, request_type: type[RequestT], message: bytes
 ) -> RequestT | None:
     """Parse one message of a stream. If this fails, end the call with an error and return None."""
     try:
-        check_fields(request_type, message)
+        check_field_count(request_type, message)
         return request_type.FromString(message)
     except DecodeError as error:
         call.fail(Code.INTERNAL, f"grpc: failed to unmarshal the received message: {error}")
     except EtcdError as error:
-        fail(call, error)
+        send_error(call, error)
     return None
 
 
-def answer_while_wanted(tasks: Tasks, call: Call, work: Work) -> Task[None]:
+def spawn_cancelable_handler(
+    tasks: TaskManager, call: ServerCall, coro: TaskCoroutine
+) -> Task[None]:
     """Respond to a call with a coroutine, which is cancelled if the call ends first. Raises
     errors.MemoryBudgetExhausted."""
     try:
-        call.add_memory(TASK_MEMORY)
+        call.add_memory(TASK_MEMORY_BYTES)
     except EtcdError:
-        work.close()
+        coro.close()
         raise
-    task = tasks.answer(call, work)
+    task = tasks.spawn_request_handler(call, coro)
 
-    def cancel() -> None:
+    def on_cancel() -> None:
         task.cancel()
 
-    call.on_cancel = cancel
+    call.on_cancel = on_cancel
     return task
 
 
-def one_request(call: Call, request_type: type[RequestT], run: Callable[[RequestT], None]) -> None:
-    """Set the callbacks of a call that takes one request and returns a stream. ``run`` may raise an
+def expect_single_request(
+    call: ServerCall, request_type: type[RequestT], handler: Callable[[RequestT], None]
+) -> None:
+    """Set the callbacks of a call that takes one request and returns a stream. ``handler`` may raise an
     `EtcdError`."""
-    taken = False
+    received = False
 
-    def take(message: bytes) -> None:
-        nonlocal taken
-        if taken:
-            call.fail(Code.INTERNAL, f"{_CARDINALITY}received multiple request messages")
-            # The handler is still working on the first request, and `Call.fail` does not stop it.
+    def on_message(message: bytes) -> None:
+        nonlocal received
+        if received:
+            call.fail(
+                Code.INTERNAL, f"{_CARDINALITY_ERROR_PREFIX}received multiple request messages"
+            )
+            # The handler is still working on the first request, and `ServerCall.fail` does not stop it.
             if call.on_cancel is not None:
                 call.on_cancel()
             return
-        taken = True
+        received = True
         request = parse_stream_message(call, request_type, message)
         if request is not None:
             try:
-                call.retain(REQUEST_COPIES * len(message))
-                run(request)
+                call.retain_memory(REQUEST_COPIES * len(message))
+                handler(request)
             except EtcdError as error:
-                fail(call, error)
+                send_error(call, error)
 
-    def end() -> None:
-        if not taken:
-            call.fail(Code.INTERNAL, f"{_CARDINALITY}received no request message")
+    def on_end() -> None:
+        if not received:
+            call.fail(Code.INTERNAL, f"{_CARDINALITY_ERROR_PREFIX}received no request message")
 
-    call.on_message = take
-    call.on_end = end
+    call.on_message = on_message
+    call.on_end = on_end
 
 
-async def until_writable(call: Call, size: int) -> None:
+async def wait_until_writable(call: ServerCall, size: int) -> None:
     """Wait until a call can send ``size`` bytes. Cancel this if the call ends."""
-    if call.writable(size):
+    if call.can_write(size):
         return
-    changed, other = Event(), call.on_writable
+    changed, previous_callback = Event(), call.on_writable
     call.on_writable = changed.set
     await changed.wait()
-    while not call.writable(size):
+    while not call.can_write(size):
         changed.clear()
         await changed.wait()
-    call.on_writable = other
-    if other is not None:
-        other()
+    call.on_writable = previous_callback
+    if previous_callback is not None:
+        previous_callback()

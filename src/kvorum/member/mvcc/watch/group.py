@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvorum.member.mvcc.reading import Change
+from kvorum.member.mvcc.reading import KeyChange
 from kvorum.member.mvcc.watch.intervals import IntervalMap
 from kvorum.member.mvcc.watch.types import Watcher
 
 
-class Spot:
+class WatchedRange:
     """A watched key or range, with its watchers.
 
     While a batch of changes is processed, ``pending`` contains the positions of the changes to this
@@ -19,29 +19,29 @@ class Spot:
     def __init__(self, key: bytes, end: bytes | None) -> None:
         self.key = key
         self.end = end
-        self.crowds: list[Crowd] = []
+        self.buckets: list[IdenticalWatchers] = []
         self.pending: list[int] = []
 
-    def crowd(self, kind: int) -> Crowd:
-        """Return the crowd of watchers of ``kind``, creating it if necessary."""
+    def get_or_create_bucket(self, flags: int) -> IdenticalWatchers:
+        """Return the crowd of watchers of ``flags``, creating it if necessary."""
         # A list is sufficient, because few spots have more than one crowd.
-        for crowd in self.crowds:
-            if crowd.kind == kind:
-                return crowd
-        crowd = Crowd(self, kind)
-        self.crowds.append(crowd)
-        return crowd
+        for bucket in self.buckets:
+            if bucket.flags == flags:
+                return bucket
+        bucket = IdenticalWatchers(self, flags)
+        self.buckets.append(bucket)
+        return bucket
 
 
-class Crowd:
+class IdenticalWatchers:
     """The watchers of one spot with the same options, which therefore receive the same bytes.
 
     ``sent_rev`` is the hub's revision when they last received events.
     """
 
-    def __init__(self, spot: Spot, kind: int) -> None:
-        self.spot = spot
-        self.kind = kind
+    def __init__(self, watched: WatchedRange, flags: int) -> None:
+        self.watched_range = watched
+        self.flags = flags
         # This is stored once per crowd, because there may be thousands of watchers.
         self.sent_rev = 0
         # The dict serves as an ordered set, so that watchers are served in the order in which they
@@ -56,79 +56,81 @@ class WatcherGroup:
     """
 
     def __init__(self) -> None:
-        self._keys: dict[bytes, Spot] = {}
-        self._ranges: dict[tuple[bytes, bytes], Spot] = {}
-        self._tree: IntervalMap[Spot] = IntervalMap()
+        self._keys: dict[bytes, WatchedRange] = {}
+        self._ranges: dict[tuple[bytes, bytes], WatchedRange] = {}
+        self._tree: IntervalMap[WatchedRange] = IntervalMap()
         self.size = 0
 
     def add(self, watcher: Watcher) -> None:
         """Add a watcher, which must not be in any group."""
-        assert watcher.crowd is None, f"watch {watcher.id} is in a group already"
-        crowd = self._spot(watcher.key, watcher.end).crowd(watcher.kind)
-        crowd.watchers[watcher] = None
-        watcher.crowd = crowd
+        assert watcher.bucket is None, f"watch {watcher.id} is in a group already"
+        bucket = self._get_or_create_range(watcher.key, watcher.end).get_or_create_bucket(
+            watcher.flags
+        )
+        bucket.watchers[watcher] = None
+        watcher.bucket = bucket
         self.size += 1
 
-    def _spot(self, key: bytes, end: bytes | None) -> Spot:
+    def _get_or_create_range(self, key: bytes, end: bytes | None) -> WatchedRange:
         """Return the spot of a key (``end`` is None) or range, creating it if necessary."""
-        spot = self._keys.get(key) if end is None else self._ranges.get((key, end))
-        if spot is None:
-            spot = Spot(key, end)
+        watched = self._keys.get(key) if end is None else self._ranges.get((key, end))
+        if watched is None:
+            watched = WatchedRange(key, end)
             if end is None:
-                self._keys[key] = spot
+                self._keys[key] = watched
             else:
-                self._ranges[key, end] = spot
-                self._tree.add(key, end, spot)
-        return spot
+                self._ranges[key, end] = watched
+                self._tree.add(key, end, watched)
+        return watched
 
     def remove(self, watcher: Watcher) -> None:
         """Remove a watcher, and also its key or range if nobody else watches it."""
-        crowd = watcher.crowd
-        assert crowd is not None, f"watch {watcher.id} is in no group"
-        del crowd.watchers[watcher]
-        watcher.crowd = None
+        bucket = watcher.bucket
+        assert bucket is not None, f"watch {watcher.id} is in no group"
+        del bucket.watchers[watcher]
+        watcher.bucket = None
         self.size -= 1
         # Crowds and spots are removed with their last watcher. Otherwise, clients could fill the
         # memory with keys.
-        if not crowd.watchers:
-            crowd.spot.crowds.remove(crowd)
-            if not crowd.spot.crowds:
-                self._drop(crowd.spot)
+        if not bucket.watchers:
+            bucket.watched_range.buckets.remove(bucket)
+            if not bucket.watched_range.buckets:
+                self._remove_range(bucket.watched_range)
 
-    def _drop(self, spot: Spot) -> None:
+    def _remove_range(self, watched: WatchedRange) -> None:
         """Remove a spot that nobody watches any more."""
-        if spot.end is None:
-            del self._keys[spot.key]
+        if watched.end is None:
+            del self._keys[watched.key]
         else:
-            del self._ranges[spot.key, spot.end]
-            self._tree.remove(spot.key, spot.end)
+            del self._ranges[watched.key, watched.end]
+            self._tree.remove(watched.key, watched.end)
 
     def watchers(self) -> list[Watcher]:
         """Return all watchers, starting with those of single keys, in the order in which their
         spots were created."""
-        spots = (*self._keys.values(), *self._ranges.values())
-        return [w for spot in spots for crowd in spot.crowds for w in crowd.watchers]
+        ranges = (*self._keys.values(), *self._ranges.values())
+        return [w for watched in ranges for bucket in watched.buckets for w in bucket.watchers]
 
-    def match(self, changes: Sequence[Change]) -> list[Spot]:
+    def match_changes(self, changes: Sequence[KeyChange]) -> list[WatchedRange]:
         """Set ``pending`` in every spot that is affected by ``changes``, and return these spots.
 
         They are in the order of their first change. The caller must clear ``pending``.
         """
-        touched: list[Spot] = []
-        of_key = self._keys.get
+        matched: list[WatchedRange] = []
+        find_by_key = self._keys.get
         # Look this up only once. A batch may have thousands of changes, and often nobody watches a
         # range.
         stab = self._tree.stab if self._ranges else None
         for i, change in enumerate(changes):
             key = change[1]
-            spot = of_key(key)
-            if spot is not None:
-                if not spot.pending:
-                    touched.append(spot)
-                spot.pending.append(i)
+            watched = find_by_key(key)
+            if watched is not None:
+                if not watched.pending:
+                    matched.append(watched)
+                watched.pending.append(i)
             if stab is not None:
-                for spot in stab(key):
-                    if not spot.pending:
-                        touched.append(spot)
-                    spot.pending.append(i)
-        return touched
+                for watched in stab(key):
+                    if not watched.pending:
+                        matched.append(watched)
+                    watched.pending.append(i)
+        return matched

@@ -22,20 +22,20 @@ from collections.abc import Callable, Sequence
 
 from kvorum.common import failpoint
 from kvorum.common.errors import ResponseExceedsBudget
-from kvorum.common.instruments import Registry
+from kvorum.common.instruments import MetricRegistry
 from kvorum.common.telemetry import MvccMetrics
 from kvorum.common.types import Revision
-from kvorum.member.backend import CorruptRecord
-from kvorum.member.mvcc.reading import Change
-from kvorum.member.mvcc.watch.batch import EventBatch, Previous, Response
-from kvorum.member.mvcc.watch.group import Crowd, WatcherGroup
-from kvorum.member.mvcc.watch.progress import ProgressClock
+from kvorum.member.backend import CorruptRecordError
+from kvorum.member.mvcc.reading import KeyChange
+from kvorum.member.mvcc.watch.batch import EncodedResponse, EventBatch, PrevKvLookup
+from kvorum.member.mvcc.watch.group import IdenticalWatchers, WatcherGroup
+from kvorum.member.mvcc.watch.progress import ProgressNotifyScheduler
 from kvorum.member.mvcc.watch.stream import WatchStream
-from kvorum.member.mvcc.watch.sync import Laggards, Positions, read_slice
+from kvorum.member.mvcc.watch.sync import UnsyncedWatchers, WatchersByRevision, read_history_slice
 from kvorum.member.mvcc.watch.types import (
     FRAGMENT,
-    CheckWatch,
-    HeaderField,
+    HeaderEncoder,
+    WatchAuthorizer,
     Watcher,
     WatcherState,
     WatchID,
@@ -43,11 +43,11 @@ from kvorum.member.mvcc.watch.types import (
     WatchSink,
     WatchStore,
 )
-from kvorum.member.mvcc.watch.wire import cancel_tail, fragments
+from kvorum.member.mvcc.watch.wire import encode_cancel_body, split_into_fragments
 
 __all__ = [
-    "Change",
-    "CheckWatch",
+    "KeyChange",
+    "WatchAuthorizer",
     "WatchHub",
     "WatchID",
     "WatchLimits",
@@ -72,14 +72,14 @@ class WatchHub:
         header: encodes the header field for a given revision.
         wake: called when there is work for `sync_step`, which must then be called until it returns
         False.
-        now: the initial time, on the same clock as for `tick`, in seconds.
+        now: the initial time, on the same clock as for `send_due_progress`, in seconds.
         seed: for distributing the progress notifications randomly.
     """
 
     def __init__(
         self,
         store: WatchStore,
-        header: HeaderField,
+        encode_header: HeaderEncoder,
         *,
         limits: WatchLimits | None = None,
         metrics: MvccMetrics | None = None,
@@ -91,47 +91,47 @@ class WatchHub:
         self.sent_total = 0
         self.event_total = 0
         self._store = store
-        self._header = header
+        self._encode_header = encode_header
         self._wake = wake
         self._now = now
-        self._chance = random.Random(seed)
-        self._step_bytes = 0  # how many more may be sent from the current batch
-        self._begin_anew()
-        self._metrics = metrics or MvccMetrics(Registry())
-        self._metrics.watch_streams.follow(lambda: len(self.streams))
-        self._metrics.watchers.follow(lambda: self.watcher_total)
-        self._metrics.events.follow(lambda: self.event_total)
-        self._metrics.slow_watchers.follow(lambda: self.slow_watcher_total)
+        self._rng = random.Random(seed)
+        self._step_bytes_left = 0  # how many more may be sent from the current batch
+        self._reset()
+        self._metrics = metrics or MvccMetrics(MetricRegistry())
+        self._metrics.watch_streams.set_function(lambda: len(self.streams))
+        self._metrics.watchers.set_function(lambda: self.watcher_total)
+        self._metrics.events.set_function(lambda: self.event_total)
+        self._metrics.slow_watchers.set_function(lambda: self.slow_watcher_total)
 
-    def _begin_anew(self) -> None:
+    def _reset(self) -> None:
         """Remove all watches. Changes after the store's current revision have not been sent yet."""
         self.rev = self._store.rev
         self.watcher_total = 0
         self.blocked_total = 0
         self.streams: set[WatchStream] = set()
-        self._owner_awake = False
+        self._sync_scheduled = False
         self._synced = WatcherGroup()
-        self._future = Positions()
-        self._laggards = Laggards()
+        self._future = WatchersByRevision()
+        self._unsynced = UnsyncedWatchers()
         self._ready: deque[WatchStream] = deque()
         self._closing: deque[WatchStream] = deque()
-        self._progress = ProgressClock(self.limits.progress_interval, self._chance)
+        self._progress = ProgressNotifyScheduler(self.limits.progress_interval, self._rng)
 
     @property
     def slow_watcher_total(self) -> int:
         """The number of watchers that are behind, because they read history or their sink is
         full."""
-        return self._laggards.size + self.blocked_total
+        return self._unsynced.size + self.blocked_total
 
-    def stream(self, sink: WatchSink, check: CheckWatch | None = None) -> WatchStream:
-        """Open a stream for one Watch call. ``check`` decides what its client can watch."""
-        stream = WatchStream(self, sink, check)
+    def open_stream(self, sink: WatchSink, authorize: WatchAuthorizer | None = None) -> WatchStream:
+        """Open a stream for one Watch call. ``authorize`` decides what its client can watch."""
+        stream = WatchStream(self, sink, authorize)
         self.streams.add(stream)
         return stream
 
     # Changes
 
-    def notify(self, changes: Sequence[Change]) -> None:
+    def notify(self, changes: Sequence[KeyChange]) -> None:
         """Send the changes of completed transactions, in order.
 
         Each transaction must be complete.
@@ -142,156 +142,173 @@ class WatchHub:
         last = Revision(int.from_bytes(changes[-1][0][:8], "big"))
         assert self.rev < first <= last, f"changes of {first} to {last} come after {self.rev}"
         assert last <= self._store.rev, (last, self._store.rev)
-        # Set this first, because `_settle` uses it.
+        # Set this first, because `_assign_to_group` uses it.
         self.rev = last
         if self._synced.size:
-            self._publish(changes, last)
+            self._notify_synced(changes, last)
         if self._future.size:
-            self._wake_future()
+            self._activate_future_watchers()
 
-    def _publish(self, changes: Sequence[Change], last: Revision) -> None:
+    def _notify_synced(self, changes: Sequence[KeyChange], last: Revision) -> None:
         """Send ``changes`` to the synced watchers, and set aside those whose sink is full."""
-        spots = self._synced.match(changes)
-        if not spots:
+        ranges = self._synced.match_changes(changes)
+        if not ranges:
             return
-        batch = self._batch(changes, last, self._previous, self._header)
-        refused: list[tuple[Watcher, int]] = []
+        batch = self._make_event_batch(changes, last, self._get_prev_kv, self._encode_header)
+        blocked: list[tuple[Watcher, int]] = []
         postponed: list[Watcher] = []
-        for spot in spots:
-            places = spot.pending
-            spot.pending = []
-            # Use a copy, here and in `_deliver`, because a send may close streams and remove their
+        for watched in ranges:
+            positions = watched.pending
+            watched.pending = []
+            # Use a copy, here and in `_broadcast_responses`, because a send may close streams and remove their
             # watchers.
-            for crowd in tuple(spot.crowds):
-                if batch.size > self.limits.step_bytes:
-                    postponed += crowd.watchers
+            for bucket in tuple(watched.buckets):
+                if batch.encoded_bytes > self.limits.step_bytes:
+                    postponed += bucket.watchers
                     continue
                 try:
-                    responses = batch.responses(crowd.kind, places)
-                except CorruptRecord:
-                    postponed += crowd.watchers
+                    responses = batch.get_responses(bucket.flags, positions)
+                except CorruptRecordError:
+                    postponed += bucket.watchers
                     continue
                 if responses:
-                    crowd.sent_rev = last
-                    self._deliver(crowd, responses, refused)
+                    bucket.sent_rev = last
+                    self._broadcast_responses(bucket, responses, blocked)
         # Remove these watchers only now, because doing so would disturb the loop above.
-        for watcher, rev in refused:
+        for watcher, rev in blocked:
             if watcher.state is WatcherState.SYNCED:
                 self._synced.remove(watcher)
-                self._block(watcher, rev)
+                self._block_watcher(watcher, rev)
         # These read the batch from history: in later steps, or once a previous value is repaired.
         for watcher in postponed:
             if watcher.state is WatcherState.SYNCED:
                 self._synced.remove(watcher)
-                watcher.next_rev = batch.rev(0)
-                self._settle(watcher)
+                watcher.next_rev = batch.revision_at(0)
+                self._assign_to_group(watcher)
 
-    def _batch(
-        self, changes: Sequence[Change], last: Revision, previous: Previous, header: HeaderField
+    def _make_event_batch(
+        self,
+        changes: Sequence[KeyChange],
+        last: Revision,
+        get_prev_kv: PrevKvLookup,
+        encode_header: HeaderEncoder,
     ) -> EventBatch:
-        """Create a batch of events from ``changes``. ``previous`` finds the records before them."""
-        self._step_bytes = self.limits.step_bytes
-        return EventBatch(changes, last, header=header, previous=previous, limits=self.limits)
+        """Create a batch of events from ``changes``. ``get_prev_kv`` finds the records before them."""
+        self._step_bytes_left = self.limits.step_bytes
+        return EventBatch(
+            changes, last, encode_header=encode_header, get_prev_kv=get_prev_kv, limits=self.limits
+        )
 
-    def _previous(self, change: Change) -> bytes | None:
+    def _get_prev_kv(self, change: KeyChange) -> bytes | None:
         """Return the record at the revision before the change, as in etcd.
 
         If one transaction changes a key twice, both changes have the same previous record.
         """
-        before = change[3]
-        if before is None:
+        prev_rev = change[3]
+        if prev_rev is None:
             return None
-        if before[:8] == change[0][:8]:
-            return self._previous_in_history(change)
-        return self._store.kv_by_rev(before)
+        if prev_rev[:8] == change[0][:8]:
+            return self._get_prev_kv_from_history(change)
+        return self._store.kv_by_rev(prev_rev)
 
-    def _deliver(
-        self, crowd: Crowd, responses: list[Response], refused: list[tuple[Watcher, int]]
+    def _broadcast_responses(
+        self,
+        bucket: IdenticalWatchers,
+        responses: list[EncodedResponse],
+        blocked: list[tuple[Watcher, int]],
     ) -> None:
         """Send responses to a whole crowd.
 
-        Watchers whose sink is full are added to ``refused``, with the first revision that they did
+        Watchers whose sink is full are added to ``blocked``, with the first revision that they did
         not receive.
         """
-        watchers = tuple(crowd.watchers)
+        watchers = tuple(bucket.watchers)
         # In these rare cases, each watcher may receive a different part of the responses.
         response = responses[0]
-        if len(responses) > 1 or not response.events or crowd.kind & FRAGMENT or failpoint.active:
+        if len(responses) > 1 or not response.events or bucket.flags & FRAGMENT or failpoint.active:
             for watcher in watchers:
-                rest = self._send(watcher, responses)
-                if rest is not None:
-                    refused.append((watcher, rest.first))
+                unsent = self._send_responses(watcher, responses)
+                if unsent is not None:
+                    blocked.append((watcher, unsent.first_rev))
             return
-        front, tail = response.front, response.tail
-        whole = front + tail  # shared by all watchers with ID 0, which is the first ID of a stream
-        before, size = len(refused), len(whole)
+        header, body = response.header, response.body
+        message = (
+            header + body
+        )  # shared by all watchers with ID 0, which is the first ID of a stream
+        already_blocked, size = len(blocked), len(message)
         for watcher in watchers:
-            if self._step_bytes > 0 and watcher.writable(size):
-                self._step_bytes -= size
+            if self._step_bytes_left > 0 and watcher.writable(size):
+                self._step_bytes_left -= size
                 id_field = watcher.id_field
-                watcher.send(front + id_field + tail if id_field else whole)
+                watcher.send(header + id_field + body if id_field else message)
             else:
-                refused.append((watcher, response.first))
-        # All watchers received the response, except those just added to ``refused``.
-        sent = len(watchers) - len(refused) + before
+                blocked.append((watcher, response.first_rev))
+        # All watchers received the response, except those just added to ``blocked``.
+        sent = len(watchers) - len(blocked) + already_blocked
         self.sent_total += sent
         self.event_total += sent * len(response.events)
 
-    def _send(self, watcher: Watcher, responses: list[Response]) -> Response | None:
+    def _send_responses(
+        self, watcher: Watcher, responses: list[EncodedResponse]
+    ) -> EncodedResponse | None:
         """Send responses until the sink is full, or this step has sent enough.
 
         Return the first one that was not sent, or None.
         """
         for response in responses:
             if response.is_too_large and watcher.writable(0):
-                self._cancel_too_large(watcher, response.first)
+                self._cancel_oversized_watch(watcher, response.first_rev)
                 return response
-            size = len(response.tail)
-            if not size or self._step_bytes <= 0 or not watcher.writable(size):
+            size = len(response.body)
+            if not size or self._step_bytes_left <= 0 or not watcher.writable(size):
                 return response
             # A delayed response is treated like one that the sink refused, and is read from history
             # again.
-            if failpoint.active and watcher.stream.must_rest():
+            if failpoint.active and watcher.stream.should_delay_for_failpoint():
                 return response
-            self._step_bytes -= size
-            front = response.front + watcher.id_field
-            if watcher.kind & FRAGMENT:
-                for piece in fragments(front, response.events, self.limits.fragment_bytes):
-                    watcher.send(piece)
+            self._step_bytes_left -= size
+            header = response.header + watcher.id_field
+            if watcher.flags & FRAGMENT:
+                for fragment in split_into_fragments(
+                    header, response.events, self.limits.fragment_bytes
+                ):
+                    watcher.send(fragment)
             else:
-                watcher.send(front + response.tail)
+                watcher.send(header + response.body)
             self.sent_total += 1
             self.event_total += len(response.events)
         return None
 
-    def _cancel_too_large(self, watcher: Watcher, rev: int) -> None:
+    def _cancel_oversized_watch(self, watcher: Watcher, rev: int) -> None:
         """End a watch whose events at this revision do not fit into memory."""
         if watcher.state not in (WatcherState.SYNCED, WatcherState.UNSYNCED):
             return  # a send has closed its stream
-        self._take_out(watcher)
-        watcher.enter(WatcherState.COMPACTED)
-        self._end(watcher)
-        tail = cancel_tail(compact_rev=Revision(rev + 1), reason=ResponseExceedsBudget.message)
-        watcher.send(self._header(Revision(0)) + watcher.id_field + tail)
+        self._remove_from_group(watcher)
+        watcher.set_state(WatcherState.COMPACTED)
+        self._unregister_watcher(watcher)
+        body = encode_cancel_body(
+            compact_rev=Revision(rev + 1), reason=ResponseExceedsBudget.message
+        )
+        watcher.send(self._encode_header(Revision(0)) + watcher.id_field + body)
 
     # Where watchers are stored
 
-    def admit(self, watcher: Watcher, start: int, *, notices: bool) -> None:
-        """Add a new watcher that needs everything from revision ``start`` on.
+    def add_watcher(self, watcher: Watcher, start_rev: int, *, progress_notify: bool) -> None:
+        """Add a new watcher that needs everything from revision ``start_rev`` on.
 
-        0 means the revision after the store's. With ``notices``, it receives progress
+        0 means the revision after the store's. With ``progress_notify``, it receives progress
         notifications.
         """
-        assert start >= 0, start
+        assert start_rev >= 0, start_rev
         self.watcher_total += 1
         # The client is told the store's revision, which may be ahead of the hub's.
-        watcher.next_rev = start or self._store.rev + 1
-        self._settle(watcher)
-        if notices:
-            watcher.progress_mark = self.rev
+        watcher.next_rev = start_rev or self._store.rev + 1
+        self._assign_to_group(watcher)
+        if progress_notify:
+            watcher.progress_rev = self.rev
             self._progress.add(watcher, self._now)
 
-    def _settle(self, watcher: Watcher) -> None:
+    def _assign_to_group(self, watcher: Watcher) -> None:
         """Add a watcher to the synced, future or lagging ones, depending on its ``next_rev``.
 
         It must not be in any of these groups yet.
@@ -299,56 +316,56 @@ class WatchHub:
         # A difference of 1 means that it needs the next revision.
         ahead = watcher.next_rev - self.rev
         if ahead == 1:
-            watcher.enter(WatcherState.SYNCED)
+            watcher.set_state(WatcherState.SYNCED)
             self._synced.add(watcher)
         elif ahead > 1:
-            watcher.enter(WatcherState.FUTURE)
+            watcher.set_state(WatcherState.FUTURE)
             self._future.add(watcher)
         else:
-            watcher.enter(WatcherState.UNSYNCED)
-            self._laggards.add(watcher)
-            self._wake_owner()
+            watcher.set_state(WatcherState.UNSYNCED)
+            self._unsynced.add(watcher)
+            self._schedule_sync()
 
-    def _block(self, watcher: Watcher, next_rev: int) -> None:
+    def _block_watcher(self, watcher: Watcher, next_rev: int) -> None:
         """Make a watcher wait until its sink is writable. It will then continue at ``next_rev``."""
         watcher.next_rev = next_rev
-        watcher.enter(WatcherState.BLOCKED)
+        watcher.set_state(WatcherState.BLOCKED)
         stream = watcher.stream
         stream.blocked[watcher] = None
         self.blocked_total += 1
         # If the hub has stopped and not the sink, nobody else would resume the stream.
-        if not (stream.ready or stream.resting) and stream.writable(0):
-            self.resume(stream)
+        if not (stream.ready or stream.is_delayed_by_failpoint) and stream.writable(0):
+            self.resume_stream(stream)
 
-    def _wake_future(self) -> None:
+    def _activate_future_watchers(self) -> None:
         """Move the watchers whose first revision has been reached, or is the next one."""
-        due = self._future.between(0, self.rev + 1, most=self._future.size)
+        due = self._future.find_in_range(0, self.rev + 1, limit=self._future.size)
         for watcher in due:
             self._future.remove(watcher)
-            self._settle(watcher)
+            self._assign_to_group(watcher)
 
-    def discard(self, watcher: Watcher) -> None:
+    def remove_watcher(self, watcher: Watcher) -> None:
         """Remove a watcher, wherever it is stored."""
-        self._take_out(watcher)
+        self._remove_from_group(watcher)
         # A COMPACTED watcher has already been subtracted from the total.
         if watcher.state is not WatcherState.COMPACTED:
-            self._end(watcher)
-        watcher.enter(WatcherState.CLOSED)
+            self._unregister_watcher(watcher)
+        watcher.set_state(WatcherState.CLOSED)
 
     def remove_stream(self, stream: WatchStream) -> None:
         """Remove a stream that was closed. If it has many watchers, `sync_step` removes the rest,
         and until then, its sink may still be sent events."""
         self.streams.discard(stream)
-        self._discard_some(stream)
+        self._remove_watcher_batch(stream)
         if stream.watchers:
             self._closing.append(stream)
-            self._wake_owner()
+            self._schedule_sync()
 
-    def _discard_some(self, stream: WatchStream) -> None:
+    def _remove_watcher_batch(self, stream: WatchStream) -> None:
         for _ in range(min(len(stream.watchers), self.limits.closing_watchers)):
-            self.discard(stream.watchers.popitem()[1])
+            self.remove_watcher(stream.watchers.popitem()[1])
 
-    def _take_out(self, watcher: Watcher) -> None:
+    def _remove_from_group(self, watcher: Watcher) -> None:
         """Remove a watcher from the group that corresponds to its state."""
         state = watcher.state
         if state is WatcherState.SYNCED:
@@ -356,27 +373,27 @@ class WatchHub:
         elif state is WatcherState.FUTURE:
             self._future.remove(watcher)
         elif state is WatcherState.UNSYNCED:
-            self._laggards.remove(watcher)
+            self._unsynced.remove(watcher)
         elif state is WatcherState.BLOCKED:
             del watcher.stream.blocked[watcher]
             self.blocked_total -= 1
 
-    def _end(self, watcher: Watcher) -> None:
+    def _unregister_watcher(self, watcher: Watcher) -> None:
         """Subtract a watcher from the total, and stop its progress notifications."""
         self.watcher_total -= 1
-        if watcher.lane >= 0:
+        if watcher.progress_queue >= 0:
             self._progress.remove(watcher)
 
-    def break_off(self) -> None:
+    def abort_all_streams(self) -> None:
         """End all streams after an exception.
 
         It is unknown what each of them has received. Their clients will request what they are
         missing.
         """
         streams = self.streams
-        self._begin_anew()
+        self._reset()
         for stream in streams:
-            stream.break_off()
+            stream.abort()
 
     def restore(self) -> None:
         """Continue with the store's new content, after a snapshot from the leader has replaced the
@@ -389,25 +406,25 @@ class WatchHub:
             self._synced.remove(watcher)
             # This was not updated while the watcher was synced.
             watcher.next_rev = last + 1
-            self._settle(watcher)
-        for watcher in self._laggards.group.watchers():
-            self._laggards.remove(watcher)
-            self._settle(watcher)
-        self._wake_future()
+            self._assign_to_group(watcher)
+        for watcher in self._unsynced.group.watchers():
+            self._unsynced.remove(watcher)
+            self._assign_to_group(watcher)
+        self._activate_future_watchers()
 
     # Catching up
 
-    def resume(self, stream: WatchStream) -> None:
+    def resume_stream(self, stream: WatchStream) -> None:
         """Let the blocked watchers of a stream continue, because its sink is writable again."""
         if not stream.ready:
             stream.ready = True
             self._ready.append(stream)
-            self._wake_owner()
+            self._schedule_sync()
 
-    def _wake_owner(self) -> None:
+    def _schedule_sync(self) -> None:
         """Notify the owner that `sync_step` has work to do, unless it already knows."""
-        if not self._owner_awake:
-            self._owner_awake = True
+        if not self._sync_scheduled:
+            self._sync_scheduled = True
             if self._wake is not None:
                 self._wake()
 
@@ -417,36 +434,38 @@ class WatchHub:
         After a CorruptRecord, no watcher has missed anything, and the step can be repeated.
         """
         if self._closing:
-            self._discard_some(self._closing[0])
+            self._remove_watcher_batch(self._closing[0])
             if not self._closing[0].watchers:
                 self._closing.popleft()
-        self._unblock()
-        if self._laggards.size:
+        self._unblock_watchers()
+        if self._unsynced.size:
             # Handle watchers with compacted history first, because there is nothing to read for
             # them.
-            if self._laggards.lowest() < self._store.compact_rev:
+            if self._unsynced.min_revision() < self._store.compact_rev:
                 self._cancel_compacted()
             else:
-                self._catch_up()
-        self._owner_awake = bool(self._laggards.size or self._ready or self._closing)
-        return self._owner_awake
+                self._catch_up_unsynced()
+        self._sync_scheduled = bool(self._unsynced.size or self._ready or self._closing)
+        return self._sync_scheduled
 
-    def _unblock(self) -> None:
+    def _unblock_watchers(self) -> None:
         """Let blocked watchers of the ready streams continue, a few of each stream at a time."""
-        room = self.limits.slice_watchers
+        budget = self.limits.slice_watchers
         for _ in range(len(self._ready)):
-            if room <= 0:
+            if budget <= 0:
                 return
             stream = self._ready.popleft()
-            count = min(room, self.limits.unblock_watchers, len(stream.blocked))
+            count = min(budget, self.limits.unblock_watchers, len(stream.blocked))
             for _ in range(count):
                 watcher, _none = stream.blocked.popitem(last=False)
                 self.blocked_total -= 1
                 # The watcher has missed everything sent since it was blocked, so it usually has to
                 # read history first.
-                self._settle(watcher)
-            room -= count
-            stream.ready = bool(stream.blocked) and stream.writable(0) and not stream.resting
+                self._assign_to_group(watcher)
+            budget -= count
+            stream.ready = (
+                bool(stream.blocked) and stream.writable(0) and not stream.is_delayed_by_failpoint
+            )
             if stream.ready:
                 self._ready.append(stream)
 
@@ -457,88 +476,90 @@ class WatchHub:
         in use until the client also cancels the watch.
         """
         compact_rev = self._store.compact_rev
-        front, tail = self._header(Revision(0)), cancel_tail(compact_rev=compact_rev)
-        most = self.limits.slice_watchers
-        for watcher in self._laggards.between(0, compact_rev - 1, most=most):
+        header, body = self._encode_header(Revision(0)), encode_cancel_body(compact_rev=compact_rev)
+        limit = self.limits.slice_watchers
+        for watcher in self._unsynced.find_in_range(0, compact_rev - 1, limit=limit):
             # A send to another watcher may have closed this watcher's stream.
             if watcher.state is not WatcherState.UNSYNCED:
                 continue
-            self._laggards.remove(watcher)
+            self._unsynced.remove(watcher)
             if watcher.writable(0):
-                watcher.enter(WatcherState.COMPACTED)
-                self._end(watcher)
-                watcher.send(front + watcher.id_field + tail)
+                watcher.set_state(WatcherState.COMPACTED)
+                self._unregister_watcher(watcher)
+                watcher.send(header + watcher.id_field + body)
             else:
-                self._block(watcher, watcher.next_rev)
+                self._block_watcher(watcher, watcher.next_rev)
 
-    def _catch_up(self) -> None:
+    def _catch_up_unsynced(self) -> None:
         """Read a slice of history, and send it to the watchers whose next revision is in it."""
-        laggards, limits = self._laggards, self.limits
-        first = Revision(laggards.next_slice(self.rev, limits.slice_changes))
-        changes, last = read_slice(self._store.history(first, self.rev), self.rev, limits)
-        riders = laggards.between(first, last, most=limits.slice_watchers)
+        unsynced, limits = self._unsynced, self.limits
+        first = Revision(unsynced.choose_start_revision(self.rev, limits.slice_changes))
+        changes, last = read_history_slice(self._store.history(first, self.rev), self.rev, limits)
+        watchers = unsynced.find_in_range(first, last, limit=limits.slice_watchers)
         # As in etcd, old events have the current revision in their header. It shows how far the
         # client is behind, not which revision it has reached. Only progress notifications show the
         # latter.
-        present = self._header(self.rev)
-        batch = self._batch(changes, last, self._previous_in_history, lambda _: present)
-        touched = laggards.group.match(changes)
+        header = self._encode_header(self.rev)
+        batch = self._make_event_batch(
+            changes, last, self._get_prev_kv_from_history, lambda _: header
+        )
+        matched = unsynced.group.match_changes(changes)
         try:
-            for watcher in riders:
-                if self._step_bytes <= 0 or batch.size > limits.step_bytes:
+            for watcher in watchers:
+                if self._step_bytes_left <= 0 or batch.encoded_bytes > limits.step_bytes:
                     break
                 # A send to another watcher may have closed this watcher's stream.
                 if watcher.state is WatcherState.UNSYNCED:
-                    self._ride(watcher, batch)
+                    self._catch_up_watcher(watcher, batch)
         finally:
-            for spot in touched:
-                spot.pending = []
+            for watched in matched:
+                watched.pending = []
 
-    def _previous_in_history(self, change: Change) -> bytes | None:
-        """Like `_previous`, for a change from history, which does not contain the previous
+    def _get_prev_kv_from_history(self, change: KeyChange) -> bytes | None:
+        """Like `_get_prev_kv`, for a change from history, which does not contain the previous
         revision."""
-        before = Revision(int.from_bytes(change[0][:8], "big") - 1)
-        return self._store.kv_at(change[1], before)
+        prev_rev = Revision(int.from_bytes(change[0][:8], "big") - 1)
+        return self._store.kv_at(change[1], prev_rev)
 
-    def _ride(self, watcher: Watcher, batch: EventBatch) -> None:
+    def _catch_up_watcher(self, watcher: Watcher, batch: EventBatch) -> None:
         """Send a lagging watcher its events from a slice of history.
 
         It continues after the slice.
         """
-        assert watcher.crowd is not None, f"watch {watcher.id} is in no group"
-        assert watcher.next_rev <= batch.last, (watcher.next_rev, batch.last)
-        places = watcher.crowd.spot.pending
-        places = places[bisect_left(places, watcher.next_rev, key=batch.rev) :]
-        responses = batch.responses(watcher.kind, places) if places else []
-        rest = self._send(watcher, responses)
+        assert watcher.bucket is not None, f"watch {watcher.id} is in no group"
+        assert watcher.next_rev <= batch.last_rev, (watcher.next_rev, batch.last_rev)
+        positions = watcher.bucket.watched_range.pending
+        positions = positions[bisect_left(positions, watcher.next_rev, key=batch.revision_at) :]
+        responses = batch.get_responses(watcher.flags, positions) if positions else []
+        unsent = self._send_responses(watcher, responses)
         if watcher.state is not WatcherState.UNSYNCED:  # the send has closed its stream
             return
-        if responses and responses[0] is not rest:
-            watcher.was_sent = True
-        if rest is not None:
-            self._laggards.remove(watcher)
-            self._block(watcher, rest.first)
-        elif batch.last < self.rev:
-            self._laggards.advance(watcher, batch.last + 1)
+        if responses and responses[0] is not unsent:
+            watcher.received_history = True
+        if unsent is not None:
+            self._unsynced.remove(watcher)
+            self._block_watcher(watcher, unsent.first_rev)
+        elif batch.last_rev < self.rev:
+            self._unsynced.advance(watcher, batch.last_rev + 1)
         else:
-            self._laggards.remove(watcher)
-            watcher.next_rev = batch.last + 1
-            self._settle(watcher)
+            self._unsynced.remove(watcher)
+            watcher.next_rev = batch.last_rev + 1
+            self._assign_to_group(watcher)
 
     # Progress
 
-    def reply_header(self) -> bytes:
+    def encode_reply_header(self) -> bytes:
         """Return the encoded header field for a reply to a request."""
-        return self._header(self._store.rev)
+        return self._encode_header(self._store.rev)
 
-    def front(self) -> bytes:
+    def encode_progress_header(self) -> bytes:
         """Return the encoded header field for a progress notification.
 
         It contains the revision up to which a synced watcher has received everything.
         """
-        return self._header(self.rev)
+        return self._encode_header(self.rev)
 
-    def tick(self, now: float) -> float:
+    def send_due_progress(self, now: float) -> float:
         """Send the progress notifications that are due.
 
         Return after how many seconds to call this again. Each call sends a limited number of them.
@@ -547,17 +568,17 @@ class WatchHub:
         """
         self._now = now
         limits = self.limits
-        due = self._progress.due(now, limits.progress_notices)
+        due = self._progress.take_due(now, limits.progress_per_tick)
         for watcher in due:
-            crowd = watcher.crowd
-            if watcher.state is WatcherState.SYNCED and crowd is not None:
-                quiet = not watcher.was_sent and crowd.sent_rev <= watcher.progress_mark
-                if quiet and watcher.writable(0):
-                    watcher.send(self.front() + watcher.id_field)
+            bucket = watcher.bucket
+            if watcher.state is WatcherState.SYNCED and bucket is not None:
+                is_idle = not watcher.received_history and bucket.sent_rev <= watcher.progress_rev
+                if is_idle and watcher.writable(0):
+                    watcher.send(self.encode_progress_header() + watcher.id_field)
             # Events sent from now on count for the next notification.
-            watcher.was_sent = False
-            watcher.progress_mark = self.rev
-        if len(due) == limits.progress_notices:
+            watcher.received_history = False
+            watcher.progress_rev = self.rev
+        if len(due) == limits.progress_per_tick:
             # The limit was reached, and more notifications may be due.
             return 0.0
         # Notifications are distributed over a tenth of the interval, so the time between ticks must

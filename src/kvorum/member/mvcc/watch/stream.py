@@ -14,20 +14,25 @@ from kvorum.member.mvcc.watch.types import (
     NO_WATCH,
     OPEN_END,
     PREV_KV,
-    CheckWatch,
+    WatchAuthorizer,
     Watcher,
     WatchID,
     WatchSink,
 )
-from kvorum.member.mvcc.watch.wire import CANCELED, CREATED, cancel_tail, watch_id_field
+from kvorum.member.mvcc.watch.wire import (
+    CANCELED_FIELD,
+    CREATED_FIELD,
+    encode_cancel_body,
+    encode_watch_id,
+)
 
 if TYPE_CHECKING:
     from kvorum.member.mvcc.watch.hub import WatchHub
 
-EMPTY_RANGE = "mvcc: watcher range is empty"
-DUPLICATE_ID = "mvcc: duplicate watch ID provided on the WatchStream"
+EMPTY_RANGE_REASON = "mvcc: watcher range is empty"
+DUPLICATE_ID_REASON = "mvcc: duplicate watch ID provided on the WatchStream"
 
-_FILTERS: dict[int, int] = {
+_FILTER_FLAGS: dict[int, int] = {
     pb.WatchCreateRequest.NOPUT: NO_PUT,
     pb.WatchCreateRequest.NODELETE: NO_DELETE,
 }
@@ -44,17 +49,17 @@ class WatchStream:
     the stream is in the hub's queue, so that its blocked watchers will continue.
     """
 
-    def __init__(self, hub: WatchHub, sink: WatchSink, check: CheckWatch | None) -> None:
+    def __init__(self, hub: WatchHub, sink: WatchSink, authorize: WatchAuthorizer | None) -> None:
         self._hub = hub
-        self._check = check
+        self._authorize = authorize
         self._next_id = WatchID(0)
-        self._progress_wanted = False
-        self._rest: failpoint.Rest | None = None
+        self._progress_pending = False
+        self._failpoint_delay: failpoint.FailpointDelay | None = None
         self.sink = sink
-        self._unread = 0  # the number of replies sent since the sink was last writable
+        self._unread_replies = 0  # the number of replies sent since the sink was last writable
         self.send = sink.send  # looked up once, which saves a method object per watch
         self.writable = sink.writable
-        self._break_off = sink.break_off
+        self._abort_sink = sink.abort
         self.watchers: dict[WatchID, Watcher] = {}
         self.blocked: OrderedDict[Watcher, None] = OrderedDict()
         self.synced = 0
@@ -73,7 +78,7 @@ class WatchStream:
         elif kind == "cancel_request":
             self.cancel(WatchID(request.cancel_request.watch_id))
         elif kind == "progress_request":
-            self.progress()
+            self.request_progress()
 
     def create(self, request: pb.WatchCreateRequest) -> None:
         """Create a watch, and reply that it was created or why it was refused.
@@ -86,19 +91,25 @@ class WatchStream:
             return
         # As in etcd, an empty key means the lowest possible key.
         key = request.key or b"\0"
-        reason = self._refusal(key, request)
-        watcher = Watcher(self, NO_WATCH, key, _end_of(request), kind=_kind_of(request))
-        reason = reason or self.sink.retain(watcher.memory)
+        reason = self._get_rejection_reason(key, request)
+        watcher = Watcher(
+            self, NO_WATCH, key, _parse_range_end(request), flags=_parse_watch_flags(request)
+        )
+        reason = reason or self.sink.retain(watcher.memory_bytes)
         if reason is not None:
-            self._reply(watch_id_field(NO_WATCH), cancel_tail(created=True, reason=reason))
+            self._send_reply(
+                encode_watch_id(NO_WATCH), encode_cancel_body(created=True, reason=reason)
+            )
             return
-        watcher.id = self._new_id(request)
-        watcher.id_field = watch_id_field(watcher.id)
+        watcher.id = self._allocate_watch_id(request)
+        watcher.id_field = encode_watch_id(watcher.id)
         self.watchers[watcher.id] = watcher
-        self._hub.admit(watcher, request.start_revision, notices=request.progress_notify)
-        self._reply(watcher.id_field, CREATED)
+        self._hub.add_watcher(
+            watcher, request.start_revision, progress_notify=request.progress_notify
+        )
+        self._send_reply(watcher.id_field, CREATED_FIELD)
 
-    def _refusal(self, key: bytes, request: pb.WatchCreateRequest) -> str | None:
+    def _get_rejection_reason(self, key: bytes, request: pb.WatchCreateRequest) -> str | None:
         """Return why a watch cannot be created, or None if it can.
 
         The texts and the order of the checks are etcd's.
@@ -106,16 +117,16 @@ class WatchStream:
         if request.start_revision < 0:
             return errors.Compacted.message
         # The check receives the original request, and interprets an open end itself.
-        denied = self._check(key, request.range_end) if self._check else None
+        denied = self._authorize(key, request.range_end) if self._authorize else None
         if denied is not None:
             return denied
-        if _end_of(request) and key >= request.range_end:
-            return EMPTY_RANGE
+        if _parse_range_end(request) and key >= request.range_end:
+            return EMPTY_RANGE_REASON
         if request.watch_id and request.watch_id in self.watchers:
-            return DUPLICATE_ID
+            return DUPLICATE_ID_REASON
         return None
 
-    def _new_id(self, request: pb.WatchCreateRequest) -> WatchID:
+    def _allocate_watch_id(self, request: pb.WatchCreateRequest) -> WatchID:
         """Return the ID that the client requests, or else the next free one."""
         if request.watch_id:
             return WatchID(request.watch_id)
@@ -134,11 +145,11 @@ class WatchStream:
         """
         watcher = self.watchers.pop(id, None)
         if watcher is not None:
-            self._hub.discard(watcher)
-            self.sink.release(watcher.memory)
-            self._reply(watcher.id_field, CANCELED)
+            self._hub.remove_watcher(watcher)
+            self.sink.release(watcher.memory_bytes)
+            self._send_reply(watcher.id_field, CANCELED_FIELD)
 
-    def progress(self) -> None:
+    def request_progress(self) -> None:
         """Tell the client up to which revision it has received everything.
 
         If all watches are up to date, this sends one notification for all of them, with the watch
@@ -149,33 +160,33 @@ class WatchStream:
             return
         # This is a flag and not a queue, because a client that sends requests without reading must
         # not use up memory.
-        self._progress_wanted = not self.writable(0)
-        if not self._progress_wanted:
-            self.send(self._hub.front() + watch_id_field(NO_WATCH))
+        self._progress_pending = not self.writable(0)
+        if not self._progress_pending:
+            self.send(self._hub.encode_progress_header() + encode_watch_id(NO_WATCH))
 
     def on_writable(self) -> None:
         """Continue with everything that was waiting for the sink, which accepts messages again."""
-        self._unread = 0
-        if self._progress_wanted:
-            # `progress` sets this again if the sink is full by then.
-            self._progress_wanted = False
-            self.progress()
+        self._unread_replies = 0
+        if self._progress_pending:
+            # `request_progress` sets this again if the sink is full by then.
+            self._progress_pending = False
+            self.request_progress()
         if self.blocked:
-            self._hub.resume(self)
+            self._hub.resume_stream(self)
 
-    def must_rest(self) -> bool:
+    def should_delay_for_failpoint(self) -> bool:
         """Whether a failpoint delays the next response with events.
 
         The watch then waits, as if the client was not reading.
         """
-        if self._rest is None:
-            self._rest = failpoint.Rest(self.on_writable)
-        return self._rest.holds("beforeSendWatchResponse")
+        if self._failpoint_delay is None:
+            self._failpoint_delay = failpoint.FailpointDelay(self.on_writable)
+        return self._failpoint_delay.should_wait("beforeSendWatchResponse")
 
     @property
-    def resting(self) -> bool:
+    def is_delayed_by_failpoint(self) -> bool:
         """Whether a failpoint is currently delaying responses."""
-        return self._rest is not None and self._rest.waits
+        return self._failpoint_delay is not None and self._failpoint_delay.is_waiting
 
     def close(self) -> None:
         """Remove all watches, and stop sending."""
@@ -184,25 +195,25 @@ class WatchStream:
         self.closed = True
         self._hub.remove_stream(self)
 
-    def break_off(self) -> None:
+    def abort(self) -> None:
         """End the call with an error. The hub has already removed the stream and its watches."""
         self.closed = True
         self.watchers.clear()
         self.blocked.clear()
-        self._break_off()
+        self._abort_sink()
 
-    def _reply(self, id_field: bytes, tail: bytes) -> None:
+    def _send_reply(self, id_field: bytes, body: bytes) -> None:
         """Reply to a request, even if the sink is full, because the request has already been
         completed."""
         writable = self.writable(0)
-        self._unread = 0 if writable else self._unread + 1
+        self._unread_replies = 0 if writable else self._unread_replies + 1
         # Replies are sent even if the sink is full, so their number must be limited.
-        if self._unread > self._hub.limits.control_backlog:
+        if self._unread_replies > self._hub.limits.control_backlog:
             raise errors.RequestTooManyRequests
-        self.send(self._hub.reply_header() + id_field + tail)
+        self.send(self._hub.encode_reply_header() + id_field + body)
 
 
-def _end_of(request: pb.WatchCreateRequest) -> bytes | None:
+def _parse_range_end(request: pb.WatchCreateRequest) -> bytes | None:
     """Return the end of the watched range: None for a single key, b"" for no upper limit.
 
     In requests, the latter is a single zero byte.
@@ -212,11 +223,11 @@ def _end_of(request: pb.WatchCreateRequest) -> bytes | None:
     return OPEN_END if request.range_end == b"\0" else request.range_end
 
 
-def _kind_of(request: pb.WatchCreateRequest) -> int:
-    """Return the options of a request as the bits of `Watcher.kind`."""
-    kind = PREV_KV if request.prev_kv else 0
+def _parse_watch_flags(request: pb.WatchCreateRequest) -> int:
+    """Return the options of a request as the bits of `Watcher.flags`."""
+    flags = PREV_KV if request.prev_kv else 0
     if request.fragment:
-        kind |= FRAGMENT
+        flags |= FRAGMENT
     for filter in request.filters:
-        kind |= _FILTERS.get(filter, 0)
-    return kind
+        flags |= _FILTER_FLAGS.get(filter, 0)
+    return flags

@@ -7,51 +7,51 @@ from collections.abc import Iterator
 from BTrees.LOBTree import LOBTree
 
 from kvorum.common.types import Revision
-from kvorum.member.mvcc.reading import Change
+from kvorum.member.mvcc.reading import KeyChange
 from kvorum.member.mvcc.watch.group import WatcherGroup
 from kvorum.member.mvcc.watch.types import Watcher, WatchLimits
 
 
-class Positions:
+class WatchersByRevision:
     """Watchers sorted by ``next_rev``, which must not change while they are here."""
 
     def __init__(self) -> None:
-        self._at = LOBTree()  # by next_rev: a dict of the watchers, never empty
+        self._by_revision = LOBTree()  # by next_rev: a dict of the watchers, never empty
         self.size = 0
 
     def add(self, watcher: Watcher) -> None:
-        at = self._at.get(watcher.next_rev)
-        if at is None:
-            at = self._at[watcher.next_rev] = {}
-        at[watcher] = None
+        watchers = self._by_revision.get(watcher.next_rev)
+        if watchers is None:
+            watchers = self._by_revision[watcher.next_rev] = {}
+        watchers[watcher] = None
         self.size += 1
 
     def remove(self, watcher: Watcher) -> None:
-        at = self._at[watcher.next_rev]
-        del at[watcher]
-        if not at:
-            del self._at[watcher.next_rev]
+        watchers = self._by_revision[watcher.next_rev]
+        del watchers[watcher]
+        if not watchers:
+            del self._by_revision[watcher.next_rev]
         self.size -= 1
 
-    def lowest(self) -> int:
-        return int(self._at.minKey())
+    def min_revision(self) -> int:
+        return int(self._by_revision.minKey())
 
-    def highest(self) -> int:
-        return int(self._at.maxKey())
+    def max_revision(self) -> int:
+        return int(self._by_revision.maxKey())
 
-    def between(self, first: int, last: int, *, most: int) -> list[Watcher]:
+    def find_in_range(self, first: int, last: int, *, limit: int) -> list[Watcher]:
         """Return the watchers whose ``next_rev`` is in first..last, lowest first, at most
-        ``most``."""
-        found: list[Watcher] = []
-        for at in self._at.values(first, last):
-            if len(found) + len(at) >= most:
-                found.extend(list(at)[: most - len(found)])
+        ``limit``."""
+        result: list[Watcher] = []
+        for watchers in self._by_revision.values(first, last):
+            if len(result) + len(watchers) >= limit:
+                result.extend(list(watchers)[: limit - len(result)])
                 break
-            found.extend(at)
-        return found
+            result.extend(watchers)
+        return result
 
 
-class Laggards(Positions):
+class UnsyncedWatchers(WatchersByRevision):
     """Watchers that read history, each starting at its ``next_rev``.
 
     They advance together: each step reads one slice of history for all watchers within it. Watchers
@@ -64,7 +64,7 @@ class Laggards(Positions):
     def __init__(self) -> None:
         super().__init__()
         self.group = WatcherGroup()
-        self._furthest_first = False
+        self._newest_first = False
 
     def add(self, watcher: Watcher) -> None:
         super().add(watcher)
@@ -82,37 +82,37 @@ class Laggards(Positions):
         watcher.next_rev = next_rev
         super().add(watcher)
 
-    def next_slice(self, present: int, reach: int) -> int:
+    def choose_start_revision(self, current_rev: int, slice_size: int) -> int:
         """Return the revision at which the next step must start.
 
-        ``present`` is the hub's revision. ``reach`` is the number of changes in a slice, and
+        ``current_rev`` is the hub's revision. ``slice_size`` is the number of changes in a slice, and
         therefore roughly the number of its revisions.
         """
         # Alternate between the two ends. Otherwise, a constant stream of new watchers could prevent
         # those far behind from catching up.
-        self._furthest_first = not self._furthest_first
-        if self._furthest_first:
-            highest = self.highest()
-            if highest > present - reach:
+        self._newest_first = not self._newest_first
+        if self._newest_first:
+            highest = self.max_revision()
+            if highest > current_rev - slice_size:
                 return highest
-        return self.lowest()
+        return self.min_revision()
 
 
-def read_slice(
-    history: Iterator[Change], last: Revision, limits: WatchLimits
-) -> tuple[list[Change], Revision]:
+def read_history_slice(
+    history: Iterator[KeyChange], last: Revision, limits: WatchLimits
+) -> tuple[list[KeyChange], Revision]:
     """Read the first changes of ``history``, up to the limits, but only complete revisions.
 
     Returns them with the last revision that they cover, which is ``last`` if everything was read.
     """
-    changes: list[Change] = []
-    room, full_at = limits.slice_bytes, b""
+    changes: list[KeyChange] = []
+    budget, final_rev = limits.slice_bytes, b""
     for change in history:
         # Clients receive all events of a revision in one response, so revisions must not be split.
-        if full_at and change[0][:8] != full_at:
-            return changes, Revision(int.from_bytes(full_at, "big"))
+        if final_rev and change[0][:8] != final_rev:
+            return changes, Revision(int.from_bytes(final_rev, "big"))
         changes.append(change)
-        room -= len(change[2])
-        if room <= 0 or len(changes) >= limits.slice_changes:
-            full_at = change[0][:8]
+        budget -= len(change[2])
+        if budget <= 0 or len(changes) >= limits.slice_changes:
+            final_rev = change[0][:8]
     return changes, last

@@ -10,10 +10,10 @@ from enum import Enum
 from typing import TYPE_CHECKING, Final, NamedTuple, NewType, Protocol, TypeAlias
 
 from kvorum.common.types import Revision, RevKey
-from kvorum.member.mvcc.reading import Change
+from kvorum.member.mvcc.reading import KeyChange
 
 if TYPE_CHECKING:
-    from kvorum.member.mvcc.watch.group import Crowd
+    from kvorum.member.mvcc.watch.group import IdenticalWatchers
     from kvorum.member.mvcc.watch.stream import WatchStream
 
 WatchID = NewType("WatchID", int)
@@ -23,10 +23,10 @@ NO_WATCH: Final = WatchID(-1)
 """The ID in replies that concern either no watch of a stream or all of them."""
 
 
-HeaderField: TypeAlias = Callable[[Revision], bytes]
+HeaderEncoder: TypeAlias = Callable[[Revision], bytes]
 """Encodes the header field of a response with a given revision. 0 omits the revision."""
 
-CheckWatch: TypeAlias = Callable[[bytes, bytes], str | None]
+WatchAuthorizer: TypeAlias = Callable[[bytes, bytes], str | None]
 """Returns why a client cannot watch (key, range_end), or None if it can."""
 
 OPEN_END: Final = b""
@@ -36,12 +36,12 @@ PREV_KV: Final = 1
 NO_PUT: Final = 2
 NO_DELETE: Final = 4
 FRAGMENT: Final = 8
-"""These four are the bits of `Watcher.kind`, which represent the options chosen by the client.
+"""These four are the bits of `Watcher.flags`, which represent the options chosen by the client.
 
 Watchers of the same key or range and the same kind receive the same bytes.
 """
 
-WATCHER_MEMORY: Final = 768
+WATCHER_OVERHEAD_BYTES: Final = 768
 """The bytes for a watcher that is the only one of its key."""
 
 
@@ -63,7 +63,7 @@ class WatchSink(Protocol):
     def release(self, size: int) -> None:
         """Stop counting a watch. This is not called for the watches of a closed stream."""
 
-    def break_off(self) -> None:
+    def abort(self) -> None:
         """End the call with an error. The stream is closed."""
 
 
@@ -81,7 +81,7 @@ class WatchStore(Protocol):
         Less than 1 if there was no compaction.
         """
 
-    def history(self, first: Revision, last: Revision) -> Iterator[Change]:
+    def history(self, first: Revision, last: Revision) -> Iterator[KeyChange]:
         """Iterate over the changes of the revisions first..last (inclusive), in revision order.
 
         The last element of each change can be None even if the key existed before. The iteration
@@ -139,7 +139,7 @@ class WatchLimits(NamedTuple):
     """
     progress_interval: float = 600.0
     """The time between two progress notifications of a watch without events, in seconds."""
-    progress_notices: int = 1000
+    progress_per_tick: int = 1000
     """How many progress notifications one tick sends.
 
     This takes a few milliseconds on the event loop. The rest follows immediately.
@@ -165,44 +165,44 @@ class Watcher:
     state, use the hub's revision plus one instead. ``id_field`` is the encoded watch_id field,
     which is empty for ID 0.
 
-    ``crowd`` is the watcher's position in its `WatcherGroup`. ``lane`` is its position in the
-    `ProgressClock`, or -1 if it receives no progress notifications.
+    ``bucket`` is the watcher's position in its `WatcherGroup`. ``progress_queue`` is its position in the
+    `ProgressNotifyScheduler`, or -1 if it receives no progress notifications.
 
     Progress notifications are sent to watchers that had no events since the last notification was
-    due. ``was_sent`` means that the watcher has received history since then (``crowd.sent_rev``
-    covers other events). ``progress_mark`` is the hub's revision at that time.
+    due. ``received_history`` means that the watcher has received history since then (``bucket.sent_rev``
+    covers other events). ``progress_rev`` is the hub's revision at that time.
     """
 
     def __init__(
-        self, stream: WatchStream, id: WatchID, key: bytes, end: bytes | None, *, kind: int
+        self, stream: WatchStream, id: WatchID, key: bytes, end: bytes | None, *, flags: int
     ) -> None:
         self.stream = stream
         self.id = id
         self.id_field = b""
         self.key = key
         self.end = end
-        self.kind = kind
+        self.flags = flags
         self.next_rev = 0
         self.state = WatcherState.CLOSED
-        self.crowd: Crowd | None = None
+        self.bucket: IdenticalWatchers | None = None
         # Look up these methods only once, because every event for this watcher needs them.
         self.send = stream.send
         self.writable = stream.writable
-        self.lane = -1
-        self.was_sent = False
-        self.progress_mark = 0
+        self.progress_queue = -1
+        self.received_history = False
+        self.progress_rev = 0
 
     @property
-    def memory(self) -> int:
+    def memory_bytes(self) -> int:
         """The bytes that the watcher needs."""
-        return WATCHER_MEMORY + len(self.key) + len(self.end or b"")
+        return WATCHER_OVERHEAD_BYTES + len(self.key) + len(self.end or b"")
 
-    def enter(self, state: WatcherState) -> None:
+    def set_state(self, state: WatcherState) -> None:
         """Record where the watcher is stored from now on, and update its stream's counters."""
-        # With these counters, `WatchStream.progress` knows immediately whether all watches are up
+        # With these counters, `WatchStream.request_progress` knows immediately whether all watches are up
         # to date.
-        stream, before = self.stream, self.state
-        stream.synced += (state is WatcherState.SYNCED) - (before is WatcherState.SYNCED)
-        stream.compacted += (state is WatcherState.COMPACTED) - (before is WatcherState.COMPACTED)
+        stream, previous = self.stream, self.state
+        stream.synced += (state is WatcherState.SYNCED) - (previous is WatcherState.SYNCED)
+        stream.compacted += (state is WatcherState.COMPACTED) - (previous is WatcherState.COMPACTED)
         self.state = state
         assert 0 <= stream.synced <= len(stream.watchers), (stream.synced, len(stream.watchers))

@@ -5,81 +5,83 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from kvorum.common.errors import Report
-from kvorum.member.server.consensus.applied import Applied
+from kvorum.common.errors import ErrorReporter
+from kvorum.member.server.consensus.applied import AppliedBatch
 from kvorum.member.server.consensus.proposer import (
     CONF_CHANGE,
-    NOBODY,
+    NULL_CALLER,
     OVER_QUOTA,
     Caller,
-    Outcome,
-    OverQuota,
+    OverQuotaOutcome,
+    ProposalOutcome,
     Proposer,
-    break_off,
-    fail,
+    abort_with_internal_error,
+    send_error,
 )
-from kvorum.member.server.kv.header import HeaderWriter
-from kvorum.member.server.kv.longreads import LongReads
-from kvorum.member.server.kv.times import TimedCaller, WriteTimes
-from kvorum.member.server.kv.txn import Unfinished
+from kvorum.member.server.kv.header import ResponseHeaderEncoder
+from kvorum.member.server.kv.longreads import ChunkedReadScheduler
+from kvorum.member.server.kv.times import TimedCaller, WriteLatencyRecorder
+from kvorum.member.server.kv.txn import DeferredResponse
 
 
 @dataclass(eq=False, repr=False)
-class Answers:
+class Responder:
     """A subscriber of applied batches that sends the responses. If sending one response fails, only
     that call is affected.
 
-    ``refuse_for_space`` raises the NOSPACE alarm, and then sends `errors.NoSpace` to a caller.
+    ``reject_no_space`` raises the NOSPACE alarm, and then sends `errors.NoSpace` to a caller.
     """
 
     proposer: Proposer
-    header: HeaderWriter
-    times: WriteTimes
-    long_reads: LongReads
-    refuse_for_space: Callable[[Caller], None]
-    report: Report
+    header: ResponseHeaderEncoder
+    latency: WriteLatencyRecorder
+    long_reads: ChunkedReadScheduler
+    reject_no_space: Callable[[Caller], None]
+    report_error: ErrorReporter
 
-    def applied(self, batch: Applied) -> None:
-        done = self.proposer.done
+    def on_applied(self, batch: AppliedBatch) -> None:
+        pop_pending = self.proposer.pop_pending
         header = self.header
-        times = self.times
+        latency = self.latency
         # Read the clock only once per batch.
-        times.begin()
+        latency.start_batch()
         for request in batch.requests:
             outcome = request.outcome
             try:
                 # An id of 0 means that the request came from another member's client.
-                waits = done(request.id) if request.id else None
-                if waits is None:
+                pending = pop_pending(request.id) if request.id else None
+                if pending is None:
                     # The request came from another member's client, or the caller has timed out.
                     # But every member raises the alarm when its own database is full.
                     if outcome is OVER_QUOTA:
-                        self.refuse_for_space(NOBODY)
+                        self.reject_no_space(NULL_CALLER)
                     continue
                 # The fast path, for nearly all requests.
                 if isinstance(outcome, bytes):
-                    waits.caller.reply(header.field(request.revision) + outcome)
+                    pending.caller.reply(header.encode(request.revision) + outcome)
                 else:
-                    self._tell(waits.caller, outcome)
+                    self._send_error_or_deferred_response(pending.caller, outcome)
                 # etcd's histogram does not include membership changes.
-                if waits.kind != CONF_CHANGE:
-                    times.answered(waits.kind, waits.started)
+                if pending.kind != CONF_CHANGE:
+                    latency.record_success(pending.kind, pending.started_at)
             except Exception as error:
-                break_off(request.caller, f"a request: {request.kind}", error, self.report)
+                abort_with_internal_error(
+                    request.caller, f"a request: {request.kind}", error, self.report_error
+                )
 
-    def _tell(self, caller: Caller, outcome: Outcome) -> None:
+    def _send_error_or_deferred_response(self, caller: Caller, outcome: ProposalOutcome) -> None:
         """Send a response that is not a plain reply: an error, or a reply that takes long to
         read."""
-        if isinstance(outcome, Unfinished) and isinstance(caller, TimedCaller):
-            self.long_reads.finish(caller.caller, outcome, ended=caller.ended)
-        elif isinstance(outcome, Unfinished):
-            self.long_reads.finish(caller, outcome)
-        elif isinstance(outcome, OverQuota):
-            self.refuse_for_space(caller)
+        if isinstance(outcome, DeferredResponse) and isinstance(caller, TimedCaller):
+            self.long_reads.submit_deferred_response(caller.caller, outcome, on_done=caller.on_done)
+        elif isinstance(outcome, DeferredResponse):
+            self.long_reads.submit_deferred_response(caller, outcome)
+        elif isinstance(outcome, OverQuotaOutcome):
+            self.reject_no_space(caller)
         else:
             assert not isinstance(outcome, bytes)
-            fail(caller, outcome)
+            send_error(caller, outcome)
 
-    def restore(self) -> None:
+    def reload_state(self) -> None:
         """Do nothing. Requests that were committed before the leader's snapshot get no response and
         time out, because this member does not know whether they succeeded."""

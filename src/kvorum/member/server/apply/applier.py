@@ -1,7 +1,7 @@
 """Applies committed entries one by one, in log order.
 
 `entries` defines what each kind of request does, and nothing else changes the replicated state.
-`Applier.apply` returns the effects of the batch (`Applied`). Responses, watches and all other
+`Applier.apply` returns the effects of the batch (`AppliedBatch`). Responses, watches and all other
 consequences are left to the subscribers of that value.
 """
 
@@ -15,21 +15,21 @@ from typing import Any
 from kvorum.common import errors
 from kvorum.common.errors import EtcdError
 from kvorum.common.types import Index, Principal, Term
-from kvorum.member.backend import CorruptRecord
+from kvorum.member.backend import CorruptRecordError
 from kvorum.member.membership import RaftCluster
 from kvorum.member.membership.changes import NO_CHANGE
 from kvorum.member.mvcc.store import Store
 from kvorum.member.raft.types import ConfChange, ConfState, Entry, EntryType
-from kvorum.member.server.apply.confchange import apply_conf_change, repeat_conf_change
+from kvorum.member.server.apply.confchange import apply_conf_change, replay_conf_change
 from kvorum.member.server.apply.entries import StateMachine
-from kvorum.member.server.apply.entry_check import examine
+from kvorum.member.server.apply.entry_check import validate_entry
 from kvorum.member.server.apply.v2request import apply_v2_request
-from kvorum.member.server.consensus.applied import REFUSED, Applied
+from kvorum.member.server.consensus.applied import REJECTED_PREFIX, AppliedBatch
 from kvorum.member.server.consensus.proposer import OVER_QUOTA, Proposal, Proposer
-from kvorum.member.server.kv.puts import PlainPut
-from kvorum.member.server.kv.txn import Unfinished
+from kvorum.member.server.kv.puts import SimplePutRequest
+from kvorum.member.server.kv.txn import DeferredResponse
 
-Authorize = Callable[[str, Any, Principal], None]
+AuthorizeCallback = Callable[[str, Any, Principal], None]
 """Called with a request's kind, the request, and the principal who made it. Raises an `EtcdError`
 if the principal may not make this request."""
 
@@ -50,51 +50,51 @@ class Applier:
         self.conf_state = ConfState()
         self.conf_changed = False
         """Whether ``conf_state`` has changed since it was last written to the backend."""
-        self.authorize: Authorize | None = None
+        self.authorize: AuthorizeCallback | None = None
         """Checks whether a principal may make a request. None while authentication is disabled, so
         that requests are not slowed down."""
         self._machine = machine
-        self._handlers = machine.handlers()
+        self._handlers = machine.build_handlers()
         self._cluster = cluster
         self._store = store
         self._proposer = proposer
         # Authentication may already be enabled in the backend.
-        self.follow_users()
+        self.refresh_auth_state()
 
-    def follow_users(self) -> None:
+    def refresh_auth_state(self) -> None:
         """Start or stop authorizing requests, from the next entry on, after authentication was
         enabled or disabled."""
-        self.authorize = self._machine.authorize if self._machine.checks_users else None
-        self._machine.batch.users_changed = True
+        self.authorize = self._machine.authorize if self._machine.is_auth_enabled else None
+        self._machine.batch.auth_toggled = True
 
-    def take_over(self, index: Index, term: Term, conf_state: ConfState) -> None:
+    def resume_from_snapshot(self, index: Index, term: Term, conf_state: ConfState) -> None:
         """Continue from the database of a leader's snapshot, which has replaced the state. It
         contains the results of all entries up to ``index``."""
         assert index > self.index, (index, self.index)
         self.index, self.term, self.conf_state = index, term, conf_state
         self.conf_changed = True
         self._machine.load_alarms()
-        self.follow_users()
+        self.refresh_auth_state()
 
     def apply(
         self,
         entries: Sequence[Entry],
-        change_conf: Callable[[ConfChange], ConfState],
-        until: float = inf,
-    ) -> Applied:
-        """Apply a batch of entries, and return their effects. ``change_conf`` applies a membership
-        change to Raft. After ``until`` (perf_counter), the remaining entries are left out. So is
-        an entry that needs a damaged record, with all after it (`Applied.blocked_by`). A request
-        with an `Unfinished` response also ends the batch.
+        apply_to_raft: Callable[[ConfChange], ConfState],
+        deadline: float = inf,
+    ) -> AppliedBatch:
+        """Apply a batch of entries, and return their effects. ``apply_to_raft`` applies a membership
+        change to Raft. After ``deadline`` (perf_counter), the remaining entries are left out. So is
+        an entry that needs a damaged record, with all after it (`AppliedBatch.blocked_by`). A request
+        with an `DeferredResponse` response also ends the batch.
 
         If this raises an exception, the state may be half changed, and the member must stop.
         """
-        began = perf_counter()
+        started_at = perf_counter()
         # Local names for speed: this loop runs for every request in the cluster.
         handlers = self._handlers
         machine = self._machine
         store = self._store
-        batch = machine.batch = Applied()
+        batch = machine.batch = AppliedBatch()
         requests, counts = batch.requests, batch.counts
         revision = store.rev
         for entry in entries:
@@ -104,7 +104,7 @@ class Applier:
             if isinstance(local, Proposal) and entry.type is EntryType.NORMAL:
                 proposal: Proposal | None = local
             else:
-                proposal = self._read(entry, change_conf)
+                proposal = self._decode_or_apply_entry(entry, apply_to_raft)
             if proposal is not None:
                 # Raft keeps the entry in memory for slow followers. They need its bytes, not the
                 # decoded request.
@@ -112,26 +112,28 @@ class Applier:
                 kind = proposal.kind
                 # If the client is connected to another member, this one can skip the reads of a
                 # transaction.
-                machine.answering = proposal.id != 0
-                machine.call = proposal.pinned
+                machine.needs_response = proposal.id != 0
+                machine.call = proposal.pinned_call
                 try:
                     if self.authorize is not None:
                         self.authorize(kind, proposal.request, proposal.caller.principal)
-                    if kind == "delete_range" and not machine.prepare(proposal.request, until):
+                    if kind == "delete_range" and not machine.prepare_delete_range(
+                        proposal.request, deadline
+                    ):
                         entry.local = proposal
                         break
                     proposal.outcome = handlers[kind](proposal.request)
                 except EtcdError as error:
                     # A refusal is an outcome like any other: every member refuses the same entry
                     # for the same reason.
-                    proposal.outcome = self._refusal(error)
-                    kind = _refused(kind, error)
-                except CorruptRecord as damage:
+                    proposal.outcome = self._error_to_outcome(error)
+                    kind = _get_failure_metric_label(kind, error)
+                except CorruptRecordError as corruption:
                     # Only this member sees the damage, so it must not decide the outcome. Handlers
                     # read what they depend on before they write, so the entry can be repeated.
-                    if store.writing:
+                    if store.in_write_txn:
                         raise
-                    entry.local, batch.blocked_by = proposal, damage
+                    entry.local, batch.blocked_by = proposal, corruption
                     break
                 proposal.revision = store.rev
                 requests.append(proposal)
@@ -139,13 +141,13 @@ class Applier:
             self.index = entry.index
             self.term = entry.term
             # A plain put is always fast. Others may copy megabytes, or scan all keys.
-            if proposal is None or isinstance(proposal.request, PlainPut):
+            if proposal is None or isinstance(proposal.request, SimplePutRequest):
                 continue
             # Compactions wait for an unfinished response only once its batch has been published.
-            if isinstance(proposal.outcome, Unfinished) or perf_counter() >= until:
+            if isinstance(proposal.outcome, DeferredResponse) or perf_counter() >= deadline:
                 break
         self._end_batch(revision)
-        batch.seconds = perf_counter() - began
+        batch.seconds = perf_counter() - started_at
         return batch
 
     def _end_batch(self, revision: int) -> None:
@@ -156,46 +158,48 @@ class Applier:
         # Each request creates at most one new revision. This is checked once for the whole batch,
         # because a check per put would reduce the throughput.
         assert 0 <= store.rev - revision <= len(requests), (revision, store.rev, len(requests))
-        assert not store.writing, "an entry has left its transaction open"
-        batch.end(self.index, self.term, store.rev)
+        assert not store.in_write_txn, "an entry has left its transaction open"
+        batch.finalize(self.index, self.term, store.rev)
         if store.changes:
             batch.changes = store.take_changes()
 
-    def pass_over(self, entry: Entry, change_conf: Callable[[ConfChange], ConfState]) -> None:
+    def skip_applied_entry(
+        self, entry: Entry, apply_to_raft: Callable[[ConfChange], ConfState]
+    ) -> None:
         """Pass a membership change to Raft if its result came with the leader's database. For all
         other entries, there is nothing left to do."""
         if entry.type is EntryType.CONF_CHANGE:
-            self.conf_state = repeat_conf_change(entry, self._cluster, change_conf)
+            self.conf_state = replay_conf_change(entry, self._cluster, apply_to_raft)
             self.conf_changed = True
 
-    def examine(self, entry: Entry) -> Proposal | None:
-        """Check that an entry can be applied, as in `entry_check.examine`, and return its
+    def validate_entry(self, entry: Entry) -> Proposal | None:
+        """Check that an entry can be applied, as in `entry_check.validate_entry`, and return its
         request."""
-        return examine(entry, self._proposer)
+        return validate_entry(entry, self._proposer)
 
-    def _read(
-        self, entry: Entry, change_conf: Callable[[ConfChange], ConfState]
+    def _decode_or_apply_entry(
+        self, entry: Entry, apply_to_raft: Callable[[ConfChange], ConfState]
     ) -> Proposal | None:
         """Decode an entry that was not decoded before, and return its request. If the entry
         contains no request, apply it and return None."""
-        proposal = self.examine(entry)
+        proposal = self.validate_entry(entry)
         if proposal is not None:
             return proposal
         if entry.type is EntryType.CONF_CHANGE:
-            self._apply_conf_change(entry, change_conf)
+            self._apply_conf_change(entry, apply_to_raft)
         elif entry.data:
             # A request of the v2 API may set the cluster version, like its counterpart in
             # `entries`.
-            before = self._cluster.version
+            old_version = self._cluster.version
             apply_v2_request(entry.data, self._cluster)
-            self._machine.note_version(before)
+            self._machine.record_version_change(old_version)
         else:
             # An empty entry is the first one of a new leader (Raft paper, section 8), so all
             # entries of earlier terms have now been applied.
-            self._machine.batch.terms.append(entry.term)
+            self._machine.batch.new_terms.append(entry.term)
         return None
 
-    def _refusal(self, error: EtcdError) -> Any:
+    def _error_to_outcome(self, error: EtcdError) -> Any:
         """Return the outcome of a request that was refused. `errors.NoSpace` is special: if no
         NOSPACE alarm is active, the request was applied, and only its response is an error."""
         if isinstance(error, errors.NoSpace) and not self._machine.no_space:
@@ -205,25 +209,25 @@ class Applier:
         return type(error)
 
     def _apply_conf_change(
-        self, entry: Entry, change_conf: Callable[[ConfChange], ConfState]
+        self, entry: Entry, apply_to_raft: Callable[[ConfChange], ConfState]
     ) -> None:
-        done = apply_conf_change(entry, self._cluster, change_conf)
-        self.conf_state = done.conf_state
+        result = apply_conf_change(entry, self._cluster, apply_to_raft)
+        self.conf_state = result.conf_state
         self.conf_changed = True
         batch = self._machine.batch
-        assert (done.refusal is None) is (done.change is not NO_CHANGE), done
-        if done.change is not NO_CHANGE:
-            batch.members.append(done.change)
+        assert (result.error is None) is (result.change is not NO_CHANGE), result
+        if result.change is not NO_CHANGE:
+            batch.member_changes.append(result.change)
         # The entry may come back from the log without the proposal, so the proposal is found by the
         # request's id.
-        proposal = self._proposer.waiting.get(done.request)
+        proposal = self._proposer.pending.get(result.request_id)
         if proposal is not None:
-            proposal.outcome = b"" if done.refusal is None else type(done.refusal)
+            proposal.outcome = b"" if result.error is None else type(result.error)
             proposal.revision = self._store.rev
             batch.requests.append(proposal)
 
 
-def _refused(kind: str, error: EtcdError) -> str:
+def _get_failure_metric_label(kind: str, error: EtcdError) -> str:
     """Return the name under which a failed request is counted. Like etcd, this counts
     `errors.Compacted` as a success."""
-    return kind if isinstance(error, errors.Compacted) else REFUSED + kind
+    return kind if isinstance(error, errors.Compacted) else REJECTED_PREFIX + kind

@@ -14,40 +14,45 @@ from time import perf_counter
 from typing import Any, Final
 
 from kvorum.common import errors
-from kvorum.common.h2.server.call import Call
+from kvorum.common.h2.server.call import ServerCall
 from kvorum.common.log import get_logger
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb.wire import delimited, int64_field
+from kvorum.common.pb.wire import encode_delimited, encode_int64_field
 from kvorum.common.types import LeaseID, MemberID, Principal
-from kvorum.member.alarm import AlarmStore, alarm_name
+from kvorum.member.alarm import AlarmStore, get_alarm_name
 from kvorum.member.lease.lessor import Lessor
 from kvorum.member.membership import RaftCluster
 from kvorum.member.mvcc.store import Store
-from kvorum.member.server.apply.users import UserEntries
-from kvorum.member.server.consensus.applied import Applied
+from kvorum.member.server.apply.users import AuthApplier
+from kvorum.member.server.consensus.applied import AppliedBatch
 from kvorum.member.server.consensus.proposer import CONF_CHANGE
-from kvorum.member.server.kv.operations import Steps
-from kvorum.member.server.kv.permissions import Permissions
-from kvorum.member.server.kv.puts import PlainPut
-from kvorum.member.server.kv.quota import LEASE_COST, Quota, put_cost, txn_cost
+from kvorum.member.server.kv.operations import TxnSteps
+from kvorum.member.server.kv.permissions import PermissionChecker
+from kvorum.member.server.kv.puts import SimplePutRequest
+from kvorum.member.server.kv.quota import (
+    LEASE_COST_BYTES,
+    BackendQuota,
+    put_quota_cost,
+    txn_quota_cost,
+)
 from kvorum.member.server.kv.touches import NO_LEASE
 from kvorum.member.server.kv.txn import (
-    Unfinished,
-    check_put,
+    DeferredResponse,
+    check_put_preconditions,
     execute_delete,
     execute_put,
     execute_write_txn,
 )
 
-EntryHandler = Callable[[Any], bytes | Unfinished]
+EntryHandler = Callable[[Any], bytes | DeferredResponse]
 """Applies a request, and returns the body of the reply, without the header.
 
 If it raises an `EtcdError`, that is the response, and nothing was changed. The only exception is
 `errors.NoSpace` without an active NOSPACE alarm, which means that the request was fully applied.
-A `CorruptRecord` before the first change delays the entry. Any other exception stops the member.
+A `CorruptRecordError` before the first change delays the entry. Any other exception stops the member.
 """
 
-_STOPPED_BY_CORRUPTION: Final = frozenset(
+_BLOCKED_BY_CORRUPT_ALARM: Final = frozenset(
     ("put", "delete_range", "txn", "compaction", "lease_grant", "lease_revoke")
 )
 
@@ -67,49 +72,49 @@ class StateMachine:
     lessor: Lessor
     alarms: AlarmStore
     cluster: RaftCluster
-    quota: Quota
-    users: UserEntries
-    permissions: Permissions
+    quota: BackendQuota
+    users: AuthApplier
+    permissions: PermissionChecker
 
     def __post_init__(self) -> None:
-        self.batch = Applied()
+        self.batch = AppliedBatch()
         self.no_space = False
         self.corrupt = False
-        self.answering = True
+        self.needs_response = True
         """Whether a client of this member is waiting for the response to the next request. If not,
         a transaction can skip its reads."""
-        self.call: Call | None = None
+        self.call: ServerCall | None = None
         """That client's call, if it has a memory budget. It affects only the response."""
         self.load_alarms()
 
-    def handlers(self) -> dict[str, EntryHandler]:
+    def build_handlers(self) -> dict[str, EntryHandler]:
         """Return the handlers, by the name of a request's field in InternalRaftRequest."""
         users = self.users
         return {
-            "put": self._put,
-            "delete_range": self._delete_range,
-            "txn": self._txn,
-            "compaction": self._compaction,
-            "lease_grant": self._lease_grant,
-            "lease_revoke": self._lease_revoke,
-            "lease_checkpoint": self._lease_checkpoint,
-            "alarm": self._alarm,
-            "cluster_version_set": self._cluster_version_set,
-            "cluster_member_attr_set": self._cluster_member_attr_set,
-            "downgrade_info_set": self._downgrade_info_set,
+            "put": self._apply_put,
+            "delete_range": self._apply_delete_range,
+            "txn": self._apply_txn,
+            "compaction": self._apply_compaction,
+            "lease_grant": self._apply_lease_grant,
+            "lease_revoke": self._apply_lease_revoke,
+            "lease_checkpoint": self._apply_lease_checkpoint,
+            "alarm": self._apply_alarm,
+            "cluster_version_set": self._apply_cluster_version_set,
+            "cluster_member_attr_set": self._apply_cluster_member_attr_set,
+            "downgrade_info_set": self._apply_downgrade_info_set,
             # etcd logs this request only to test whether an older version can read a log.
-            "downgrade_version_test": _change_nothing,
+            "downgrade_version_test": _apply_noop,
             # A proposed membership change that Raft could not accept. Raft appended an empty entry
             # instead, with the proposal still attached.
-            CONF_CHANGE: _refuse,
+            CONF_CHANGE: _reject_conf_change,
             # etcd's members send these queries through the log to get up-to-date responses. The
             # member that received the query responds; the others have nothing to do.
-            "range": _change_nothing,
-            "auth_status": _change_nothing,
-            "auth_user_get": _change_nothing,
-            "auth_user_list": _change_nothing,
-            "auth_role_get": _change_nothing,
-            "auth_role_list": _change_nothing,
+            "range": _apply_noop,
+            "auth_status": _apply_noop,
+            "auth_user_get": _apply_noop,
+            "auth_user_list": _apply_noop,
+            "auth_role_get": _apply_noop,
+            "auth_role_list": _apply_noop,
             "authenticate": users.authenticate,
             "auth_enable": users.enable,
             "auth_disable": users.disable,
@@ -126,11 +131,11 @@ class StateMachine:
 
     def load_alarms(self) -> None:
         """Read the active kinds of alarms from the alarm store."""
-        self.no_space = self.alarms.is_on(pb.NOSPACE)
-        self.corrupt = self.alarms.is_on(pb.CORRUPT)
+        self.no_space = self.alarms.is_active(pb.NOSPACE)
+        self.corrupt = self.alarms.is_active(pb.CORRUPT)
 
     @property
-    def checks_users(self) -> bool:
+    def is_auth_enabled(self) -> bool:
         """Whether authentication is enabled, so that each request must be authorized."""
         return self.users.auth.enabled
 
@@ -138,122 +143,126 @@ class StateMachine:
         """Raise an `EtcdError` if the principal may not make this request, or if an alarm forbids
         it. As in etcd, alarms are checked first, so even a caller without permission gets the
         alarm's error."""
-        if self.corrupt and kind in _STOPPED_BY_CORRUPTION:
+        if self.corrupt and kind in _BLOCKED_BY_CORRUPT_ALARM:
             raise errors.Corrupt
         if self.no_space and (
-            kind in ("put", "lease_grant") or (kind == "txn" and txn_cost(request))
+            kind in ("put", "lease_grant") or (kind == "txn" and txn_quota_cost(request))
         ):
             raise errors.NoSpace
         self.permissions.check(kind, request, principal)
 
     # Keys
 
-    def _refuse_if_corrupt(self) -> None:
+    def _raise_if_corrupt(self) -> None:
         if self.corrupt:
             raise errors.Corrupt
 
-    def _put(self, request: PlainPut | pb.PutRequest) -> bytes | Unfinished:
+    def _apply_put(self, request: SimplePutRequest | pb.PutRequest) -> bytes | DeferredResponse:
         if self.corrupt or self.no_space:
             raise errors.Corrupt if self.corrupt else errors.NoSpace
         # Like etcd, also apply the request that exceeds the quota, and raise the alarm afterwards.
         # The alarm is an entry in the log, so all members refuse the same requests from that point
         # on. The size of the database differs between members, so it must not decide what is
         # written.
-        fits = self.quota.ample or self.quota.allows(put_cost(request))
-        body: bytes | Unfinished = b""
-        if isinstance(request, PlainPut):
+        within_quota = self.quota.has_headroom or self.quota.allows(put_quota_cost(request))
+        body: bytes | DeferredResponse = b""
+        if isinstance(request, SimplePutRequest):
             self.store.put(request.key, request.value, NO_LEASE)
         elif request.prev_kv or request.ignore_value or request.ignore_lease:
             # These need the previous value of the key.
-            check_put(self.store, request, self.lessor.has)
-            before = self.store.rev
-            write = self.store.write()
-            body = execute_put(write, request, self.call)
-            after = write.end()
-            assert after == before + 1, (before, after)
+            check_put_preconditions(self.store, request, self.lessor.has_lease)
+            old_revision = self.store.rev
+            txn = self.store.begin_write()
+            body = execute_put(txn, request, self.call)
+            new_revision = txn.end()
+            assert new_revision == old_revision + 1, (old_revision, new_revision)
         else:
             lease = request.lease
-            if lease and not self.lessor.has(LeaseID(lease)):
+            if lease and not self.lessor.has_lease(LeaseID(lease)):
                 raise errors.LeaseNotFound
             self.store.put(request.key, request.value, LeaseID(lease))
-        if not fits:
+        if not within_quota:
             raise errors.NoSpace
         return body
 
-    def prepare(self, request: pb.DeleteRangeRequest, until: float) -> bool:
-        """Prepare a delete, and return False if that is incomplete at ``until`` (perf_counter).
+    def prepare_delete_range(self, request: pb.DeleteRangeRequest, deadline: float) -> bool:
+        """Prepare a delete, and return False if that is incomplete at ``deadline`` (perf_counter).
         Between the calls, the member answers its peers, so that other members need not wait."""
         if request.range_end and not self.corrupt:
             while not self.store.index.prepare_delete(request.key, request.range_end):
-                if perf_counter() >= until:
+                if perf_counter() >= deadline:
                     return False
         return True
 
-    def _delete_range(self, request: pb.DeleteRangeRequest) -> bytes | Unfinished:
-        self._refuse_if_corrupt()
+    def _apply_delete_range(self, request: pb.DeleteRangeRequest) -> bytes | DeferredResponse:
+        self._raise_if_corrupt()
         return execute_delete(self.store, request, self.call)
 
-    def _txn(self, steps: Steps) -> bytes | Unfinished:
-        self._refuse_if_corrupt()
-        fits = True
+    def _apply_txn(self, steps: TxnSteps) -> bytes | DeferredResponse:
+        self._raise_if_corrupt()
+        within_quota = True
         # A transaction without puts costs nothing, because it may delete keys to free space.
-        if self.no_space or not self.quota.ample:
-            cost = txn_cost(steps)
+        if self.no_space or not self.quota.has_headroom:
+            cost = txn_quota_cost(steps)
             if cost and self.no_space:
                 raise errors.NoSpace
-            fits = self.quota.allows(cost)
+            within_quota = self.quota.allows(cost)
         body = execute_write_txn(
-            self.store, steps, self.lessor.has, answer=self.answering, call=self.call
+            self.store,
+            steps,
+            self.lessor.has_lease,
+            needs_response=self.needs_response,
+            call=self.call,
         )
-        if not fits:
+        if not within_quota:
             raise errors.NoSpace
         return body
 
-    def _compaction(self, request: pb.CompactionRequest) -> bytes:
-        self._refuse_if_corrupt()
+    def _apply_compaction(self, request: pb.CompactionRequest) -> bytes:
+        self._raise_if_corrupt()
         self.store.compact(request.revision)
-        readable = self.store.compact_rev  # the oldest revision that can still be read
-        assert readable == request.revision, (readable, request.revision)
+        compact_rev = self.store.compact_rev  # the oldest revision that can still be read
+        assert compact_rev == request.revision, (compact_rev, request.revision)
         return b""
 
     # Leases
 
-    def _lease_grant(self, request: pb.LeaseGrantRequest) -> bytes:
+    def _apply_lease_grant(self, request: pb.LeaseGrantRequest) -> bytes:
         if self.corrupt or self.no_space:
             raise errors.Corrupt if self.corrupt else errors.NoSpace
         # As with puts, the lease is granted even if it exceeds the quota.
-        fits = self.quota.allows(LEASE_COST)
+        within_quota = self.quota.allows(LEASE_COST_BYTES)
         ttl = self.lessor.grant(LeaseID(request.ID), request.TTL)
         assert ttl >= request.TTL, (ttl, request.TTL)  # it may be extended, see `LessorLimits`
-        assert self.lessor.has(LeaseID(request.ID)), request.ID
-        if not fits:
+        assert self.lessor.has_lease(LeaseID(request.ID)), request.ID
+        if not within_quota:
             raise errors.NoSpace
-        return int64_field(2, request.ID) + int64_field(3, ttl)
+        return encode_int64_field(2, request.ID) + encode_int64_field(3, ttl)
 
-    def _lease_revoke(self, request: pb.LeaseRevokeRequest) -> bytes:
-        self._refuse_if_corrupt()
+    def _apply_lease_revoke(self, request: pb.LeaseRevokeRequest) -> bytes:
+        self._raise_if_corrupt()
         keys = self.lessor.revoke(LeaseID(request.ID))
-        assert not self.lessor.has(LeaseID(request.ID)), request.ID
+        assert not self.lessor.has_lease(LeaseID(request.ID)), request.ID
         if keys:
             # In the same backend transaction as the lease. Otherwise, a crash between the two would
             # leave keys that no lease ever deletes.
-            write = self.store.write()
-            deleted = write.delete_keys(keys)
+            txn = self.store.begin_write()
+            deleted = txn.delete_keys(keys)
             assert deleted == len(keys), (deleted, len(keys))  # the lessor forgets deleted keys
-            write.end()
+            txn.end()
         return b""
 
-    def _lease_checkpoint(self, request: pb.LeaseCheckpointRequest) -> bytes:
+    def _apply_lease_checkpoint(self, request: pb.LeaseCheckpointRequest) -> bytes:
         for checkpoint in request.checkpoints:
             self.lessor.checkpoint(LeaseID(checkpoint.ID), checkpoint.remaining_TTL)
             lease = self.lessor.get(LeaseID(checkpoint.ID))
-            left = checkpoint.remaining_TTL
-            assert lease is None or lease.remaining == left, (lease.remaining, left)
+            remaining = checkpoint.remaining_TTL
+            assert lease is None or lease.remaining == remaining, (lease.remaining, remaining)
         return b""
 
     # The cluster
 
-    def _alarm(self, request: pb.AlarmRequest) -> bytes:
+    def _apply_alarm(self, request: pb.AlarmRequest) -> bytes:
         member = MemberID(request.memberID)
         changed: list[pb.AlarmMember] = []
         if request.action == pb.AlarmRequest.GET:
@@ -261,52 +270,52 @@ class StateMachine:
         elif request.action == pb.AlarmRequest.ACTIVATE and request.alarm != pb.NONE:
             # Activating no kind of alarm does nothing, as in etcd.
             changed = [self.alarms.activate(member, request.alarm)]
-            assert self.alarms.is_on(request.alarm), request.alarm
-            lg.warn("alarm raised", alarm=alarm_name(request.alarm), member_id=f"{member:x}")
+            assert self.alarms.is_active(request.alarm), request.alarm
+            lg.warn("alarm raised", alarm=get_alarm_name(request.alarm), member_id=f"{member:x}")
         elif request.action == pb.AlarmRequest.DEACTIVATE:
-            gone = self.alarms.deactivate(member, request.alarm)
-            changed = [gone] if gone is not None else []
+            removed = self.alarms.deactivate(member, request.alarm)
+            changed = [removed] if removed is not None else []
         # The new alarms apply to the following entries of the same batch, as on every member.
         self.load_alarms()
-        return b"".join(delimited(2, alarm.SerializeToString()) for alarm in changed)
+        return b"".join(encode_delimited(2, alarm.SerializeToString()) for alarm in changed)
 
-    def _cluster_version_set(self, request: Any) -> bytes:
-        before = self.cluster.version
+    def _apply_cluster_version_set(self, request: Any) -> bytes:
+        old_version = self.cluster.version
         self.cluster.set_version(request.ver)
         assert self.cluster.version == request.ver, (self.cluster.version, request.ver)
-        self.note_version(before)
+        self.record_version_change(old_version)
         return b""
 
-    def note_version(self, before: str) -> None:
-        """Notify the subscribers of the batch if the cluster version is no longer ``before``."""
-        after = self.cluster.version
-        if after != before:
-            lg.info("set cluster version", cluster_version=after)
+    def record_version_change(self, old_version: str) -> None:
+        """Notify the subscribers of the batch if the cluster version is no longer ``old_version``."""
+        new_version = self.cluster.version
+        if new_version != old_version:
+            lg.info("set cluster version", cluster_version=new_version)
             self.batch.version_changed = True
 
-    def _cluster_member_attr_set(self, request: Any) -> bytes:
+    def _apply_cluster_member_attr_set(self, request: Any) -> bytes:
         attributes = request.member_attributes
         # If the member was removed in the meantime, this does nothing.
         self.cluster.set_attributes(
             MemberID(request.member_ID), attributes.name, attributes.client_urls
         )
-        known = self.cluster.members.get(MemberID(request.member_ID))
-        assert known is None or known.name == attributes.name, (known, attributes.name)
+        member = self.cluster.members.get(MemberID(request.member_ID))
+        assert member is None or member.name == attributes.name, (member, attributes.name)
         return b""
 
-    def _downgrade_info_set(self, request: Any) -> bytes:
+    def _apply_downgrade_info_set(self, request: Any) -> bytes:
         self.cluster.set_downgrade(request.enabled, request.ver)
         target = self.cluster.downgrade_target
         assert request.enabled or not target, (request.enabled, target)
         return b""
 
 
-def _change_nothing(request: Any) -> bytes:
+def _apply_noop(request: Any) -> bytes:
     """Do nothing, for requests that do not affect the state. The member that received the request
     responds to it."""
     return b""
 
 
-def _refuse(request: Any) -> bytes:
+def _reject_conf_change(request: Any) -> bytes:
     """Notify the proposer that its membership change was not applied."""
     raise errors.RequestTooManyRequests

@@ -15,16 +15,16 @@ from google.protobuf.message import DecodeError
 
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.membership import changes
-from kvorum.member.membership.cluster import check_version
+from kvorum.member.membership.cluster import check_version_supported
 from kvorum.member.raft.codec import decode_conf_change
 from kvorum.member.raft.types import NONE, ConfChangeType, Entry, EntryType
 from kvorum.member.server.apply.v2request import is_v2_request, parse_v2_request
 from kvorum.member.server.consensus.proposer import Proposal, Proposer
-from kvorum.member.server.errors import CannotApply
-from kvorum.member.server.kv.operations import NOTHING, RANGE, Steps
+from kvorum.member.server.errors import ApplyError
+from kvorum.member.server.kv.operations import EMPTY_OP, RANGE, TxnSteps
 
 
-def examine(entry: Entry, proposer: Proposer) -> Proposal | None:
+def validate_entry(entry: Entry, proposer: Proposer) -> Proposal | None:
     """Check an entry, and return its request. Return None for an entry without a request: a
     membership change, a request of etcd's v2 API, or the empty entry that starts a leader's term.
 
@@ -34,7 +34,7 @@ def examine(entry: Entry, proposer: Proposer) -> Proposal | None:
     data = entry.data
     try:
         if entry.type is not EntryType.NORMAL:
-            _check_conf_change(entry)
+            _validate_conf_change(entry)
             return None
         # A new leader starts its term with an empty entry (Raft paper, section 8).
         if not data:
@@ -42,25 +42,25 @@ def examine(entry: Entry, proposer: Proposer) -> Proposal | None:
         if is_v2_request(data):
             parse_v2_request(data)
             return None
-        proposal = proposer.recognise(data)
-        check = _CHECKS.get(proposal.kind)
-        if check is not None:
-            check(proposal.request)
+        proposal = proposer.decode_and_match_entry(data)
+        validate = _VALIDATORS.get(proposal.kind)
+        if validate is not None:
+            validate(proposal.request)
     except (ValueError, AssertionError, DecodeError) as error:
         # A proposal forwarded by another member has no index yet: the leader assigns it.
         name = f"entry {entry.index}" if entry.index else "an entry"
-        raise CannotApply(f"{name} cannot be applied: {error}") from error
+        raise ApplyError(f"{name} cannot be applied: {error}") from error
     return proposal
 
 
-def _check_conf_change(entry: Entry) -> None:
+def _validate_conf_change(entry: Entry) -> None:
     """Raise ValueError for an invalid membership change."""
     if entry.type is not EntryType.CONF_CHANGE:
         raise ValueError(f"it has type {entry.type}")
     change = decode_conf_change(entry.data)
     if change.type is ConfChangeType.REMOVE_NODE:
         return
-    member = changes.member_of(change)
+    member = changes.parse_change_member(change)
     if change.type is ConfChangeType.UPDATE_NODE or changes.is_promotion(change):
         return  # if the member does not exist, the change is refused when it is applied
     # Raft uses id 0 for "no member".
@@ -68,22 +68,22 @@ def _check_conf_change(entry: Entry) -> None:
         raise ValueError("it adds member 0")
 
 
-def _check_steps(steps: Steps) -> None:
+def _validate_txn_ops(steps: TxnSteps) -> None:
     """Raise ValueError for a transaction with an empty operation, or with a range that is sorted by
     an unknown field. These also crash etcd's members."""
     for kind, request, _ in steps:
         # This member would refuse such a request from a client, but another member may have
         # accepted it.
-        if kind == NOTHING or (kind == RANGE and request.sort_target not in _SORT_TARGETS):
+        if kind == EMPTY_OP or (kind == RANGE and request.sort_target not in _SORT_TARGETS):
             raise ValueError("a transaction has an invalid operation, on which etcd would crash")
 
 
 _SORT_TARGETS: Final = frozenset(pb.RangeRequest.SortTarget.values())
 
 
-_CHECKS: Final[dict[str, Callable[[Any], object]]] = {
-    "txn": _check_steps,
-    "cluster_version_set": lambda request: check_version(request.ver),
+_VALIDATORS: Final[dict[str, Callable[[Any], object]]] = {
+    "txn": _validate_txn_ops,
+    "cluster_version_set": lambda request: check_version_supported(request.ver),
 }
 """Additional checks for some kinds of requests. The other kinds need none: whatever such a request
 contains, the worst result is an error response."""

@@ -10,7 +10,7 @@ from kvorum.common.jsontext import parse_json
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.raft.types import ConfState
 
-CONSISTENT_INDEX: Final = b"consistent_index"
+CONSISTENT_INDEX_KEY: Final = b"consistent_index"
 """The key of the last applied entry's index."""
 
 
@@ -20,21 +20,21 @@ class MetaBackend(Protocol):
     def delete(self, bucket: str, key: bytes) -> None: ...
 
 
-def read_applied(backend: MetaBackend) -> tuple[Index, Term]:
+def read_consistent_index(backend: MetaBackend) -> tuple[Index, Term]:
     """Return the index and term of the last entry whose result is in the backend, or 0 and 0 in a
     new one."""
-    index = backend.get("meta", CONSISTENT_INDEX) or b""
+    index = backend.get("meta", CONSISTENT_INDEX_KEY) or b""
     term = backend.get("meta", b"term") or b""
     # A missing value becomes 0.
     return Index(int.from_bytes(index, "big")), Term(int.from_bytes(term, "big"))
 
 
-def write_applied(backend: MetaBackend, index: Index, term: Term) -> None:
+def write_consistent_index(backend: MetaBackend, index: Index, term: Term) -> None:
     """Record the last applied entry. This must be called in the transaction that writes the entry's
     result."""
     assert index > 0, index
-    assert index >= (before := read_applied(backend)[0]), (index, before)
-    backend.put("meta", CONSISTENT_INDEX, index.to_bytes(8, "big"))
+    assert index >= (previous := read_consistent_index(backend)[0]), (index, previous)
+    backend.put("meta", CONSISTENT_INDEX_KEY, index.to_bytes(8, "big"))
     # As in etcd. A database without a term is considered older than 3.5
     # (`cluster.storage_version`).
     if term > 0:

@@ -11,36 +11,36 @@ from kvorum.common import errors
 from kvorum.common.log import get_logger
 from kvorum.common.pb import authpb
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb.wire import delimited
+from kvorum.common.pb.wire import encode_delimited
 from kvorum.common.types import Index
-from kvorum.member.auth import AuthStore, Tokens
+from kvorum.member.auth import AuthStore, TokenProvider
 
 lg = get_logger()
 
 
 @dataclass(eq=False, repr=False)
-class UserEntries:
+class AuthApplier:
     """The handlers for these entries. Each returns the body of the reply, without the header.
 
-    ``applied`` returns the index of the last applied entry, which is the one before the entry being
-    applied. ``clock`` returns the time for ``tokens``. ``checking_changed`` is called when
+    ``get_applied_index`` returns the index of the last applied entry, which is the one before the entry being
+    applied. ``clock`` returns the time for ``tokens``. ``on_auth_toggled`` is called when
     authentication was enabled or disabled.
     """
 
     auth: AuthStore
-    tokens: Tokens
-    applied: Callable[[], Index]
+    tokens: TokenProvider
+    get_applied_index: Callable[[], Index]
     clock: Callable[[], float]
-    checking_changed: Callable[[], None]
+    on_auth_toggled: Callable[[], None]
 
     @contextmanager
-    def _change(self, text: str, **fields: str) -> Iterator[None]:
+    def _log_auth_change(self, message: str, **fields: str) -> Iterator[None]:
         """Log a change to users or roles. The change must increase the auth revision by one,
         because permissions are cached until that revision changes."""
-        before = self.auth.revision
+        old_revision = self.auth.revision
         yield
-        assert self.auth.revision == before + 1, (before, self.auth.revision)
-        lg.info(text, **fields)
+        assert self.auth.revision == old_revision + 1, (old_revision, self.auth.revision)
+        lg.info(message, **fields)
 
     def authenticate(self, request: pb.InternalAuthenticateRequest) -> bytes:
         """Log a user in. The member that received the request has already checked the password; the
@@ -48,47 +48,47 @@ class UserEntries:
         if not self.auth.enabled:
             raise errors.AuthNotEnabled
         # The user may have been deleted since the entry was proposed.
-        if self.auth.password_of(request.name) is None:
+        if self.auth.get_password_hash(request.name) is None:
             raise errors.AuthFailed
         # The index in the token tells a member that lags behind which entry to wait for.
-        prefix, index = request.simple_token, self.applied()
+        prefix, index = request.simple_token, self.get_applied_index()
         token = self.tokens.assign(request.name, prefix, index, self.clock())
-        return delimited(2, token.encode()) if token else b""
+        return encode_delimited(2, token.encode()) if token else b""
 
     def enable(self, request: Any) -> bytes:
         if not self.auth.enabled:
             self.auth.enable()
             assert self.auth.enabled, "authentication is still disabled"
-            self.checking_changed()
+            self.on_auth_toggled()
             lg.info("enabled authentication")
         return b""
 
     def disable(self, request: Any) -> bytes:
         if self.auth.enabled:
-            with self._change("disabled authentication"):
+            with self._log_auth_change("disabled authentication"):
                 self.auth.disable()
             # As in etcd, disabling authentication invalidates all tokens.
-            self.tokens.forget()
-            self.checking_changed()
+            self.tokens.invalidate()
+            self.on_auth_toggled()
         return b""
 
     def add_user(self, request: pb.AuthUserAddRequest) -> bytes:
-        with self._change("added a user", user_name=request.name):
+        with self._log_auth_change("added a user", user_name=request.name):
             self.auth.add_user(request)
         return b""
 
     def delete_user(self, request: pb.AuthUserDeleteRequest) -> bytes:
-        with self._change("deleted a user", user_name=request.name):
+        with self._log_auth_change("deleted a user", user_name=request.name):
             self.auth.delete_user(request.name)
-        assert self.auth.password_of(request.name) is None, "a deleted user can still log in"
-        self.tokens.forget(request.name)
+        assert self.auth.get_password_hash(request.name) is None, "a deleted user can still log in"
+        self.tokens.invalidate(request.name)
         return b""
 
     def change_password(self, request: pb.AuthUserChangePasswordRequest) -> bytes:
-        with self._change("changed a password of a user", user_name=request.name):
+        with self._log_auth_change("changed a password of a user", user_name=request.name):
             self.auth.change_password(request)
         # Anyone who knew the old password may still have a token.
-        self.tokens.forget(request.name)
+        self.tokens.invalidate(request.name)
         return b""
 
     def grant_role(self, request: pb.AuthUserGrantRoleRequest) -> bytes:
@@ -102,19 +102,19 @@ class UserEntries:
         return b""
 
     def revoke_role(self, request: pb.AuthUserRevokeRoleRequest) -> bytes:
-        with self._change(
+        with self._log_auth_change(
             "revoked a role from a user", user_name=request.name, role_name=request.role
         ):
             self.auth.revoke_role(request.name, request.role)
         return b""
 
     def add_role(self, request: pb.AuthRoleAddRequest) -> bytes:
-        with self._change("created a role", role_name=request.name):
+        with self._log_auth_change("created a role", role_name=request.name):
             self.auth.add_role(request.name)
         return b""
 
     def delete_role(self, request: pb.AuthRoleDeleteRequest) -> bytes:
-        with self._change("deleted a role", role_name=request.role):
+        with self._log_auth_change("deleted a role", role_name=request.role):
             self.auth.delete_role(request.role)
         return b""
 
@@ -123,16 +123,16 @@ class UserEntries:
             raise errors.PermissionNotGiven
         kind = request.perm.permType
         # A client may send a number that is not a valid type.
-        name = _TYPE_NAMES.get(kind, str(kind))
-        text = "granted/updated a permission to a role"
-        with self._change(text, role_name=request.name, permission_name=name):
+        name = _PERMISSION_TYPE_NAMES.get(kind, str(kind))
+        message = "granted/updated a permission to a role"
+        with self._log_auth_change(message, role_name=request.name, permission_name=name):
             self.auth.grant_permission(request.name, request.perm)
         return b""
 
     def revoke_permission(self, request: pb.AuthRoleRevokePermissionRequest) -> bytes:
-        with self._change("revoked a permission on range", role_name=request.role):
+        with self._log_auth_change("revoked a permission on range", role_name=request.role):
             self.auth.revoke_permission(request.role, request.key, request.range_end)
         return b""
 
 
-_TYPE_NAMES = {number: name for name, number in authpb.Permission.Type.items()}
+_PERMISSION_TYPE_NAMES = {number: name for name, number in authpb.Permission.Type.items()}

@@ -9,26 +9,26 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-from kvorum.common.jsontext import parse_json, texts
+from kvorum.common.jsontext import parse_json, parse_string_list
 from kvorum.common.types import MemberID
 from kvorum.member.membership import RaftCluster
-from kvorum.member.membership.cluster import check_version
+from kvorum.member.membership.cluster import check_version_supported
 from kvorum.member.mvcc.kv import read_varint
 
-_ATTRIBUTES: Final = re.compile(r"/0/members/([0-9a-f]{1,16})/attributes")
+_ATTRIBUTES_PATH_PATTERN: Final = re.compile(r"/0/members/([0-9a-f]{1,16})/attributes")
 _VERSION_PATH: Final = "/0/version"
-_HEAD: Final = re.compile(rb"\x08[\x80-\xff]{0,9}[\x00-\x7f]\x12", re.DOTALL)
-_METHOD, _PATH, _VALUE = 2, 3, 4  # field numbers
+_V2_PREFIX_PATTERN: Final = re.compile(rb"\x08[\x80-\xff]{0,9}[\x00-\x7f]\x12", re.DOTALL)
+_METHOD_FIELD, _PATH_FIELD, _VALUE_FIELD = 2, 3, 4  # field numbers
 
 
 def is_v2_request(data: bytes) -> bool:
     """Whether an entry contains a v2 request, which is not wrapped in an InternalRaftRequest. Both
     start with an id in field 1. In a v2 request, the method follows as field 2. InternalRaftRequest
     does not use that number, so that the two can be distinguished."""
-    return _HEAD.match(data) is not None
+    return _V2_PREFIX_PATTERN.match(data) is not None
 
 
-class Attributes(NamedTuple):
+class MemberAttributes(NamedTuple):
     """The name and client URLs that a member publishes."""
 
     member: MemberID
@@ -36,40 +36,40 @@ class Attributes(NamedTuple):
     client_urls: tuple[str, ...]
 
 
-def parse_v2_request(data: bytes) -> Attributes | str:
+def parse_v2_request(data: bytes) -> MemberAttributes | str:
     """Return what a v2 request sets: the attributes of a member, or the cluster version.
 
     Raises:
         ValueError: the data is damaged, or contains a different request.
     """
-    fields = _parse(data)
-    method, path = fields.get(_METHOD, b"").decode(), fields.get(_PATH, b"").decode()
-    value = fields.get(_VALUE, b"").decode()
+    fields = _parse_bytes_fields(data)
+    method, path = fields.get(_METHOD_FIELD, b"").decode(), fields.get(_PATH_FIELD, b"").decode()
+    value = fields.get(_VALUE_FIELD, b"").decode()
     # The v2 API was a tree of keys, and etcd kept its information about the cluster under /0.
     if method == "PUT" and path == _VERSION_PATH:
-        check_version(value)
+        check_version_supported(value)
         return value
     # For example ``/0/members/8e9e05c52164694d/attributes``.
-    member = _ATTRIBUTES.fullmatch(path)
-    if method != "PUT" or member is None:
+    match = _ATTRIBUTES_PATH_PATTERN.fullmatch(path)
+    if method != "PUT" or match is None:
         raise ValueError(f"unsupported v2 request: {method} {path}")
-    found = parse_json(value)
-    if not isinstance(found, dict):
+    attributes = parse_json(value)
+    if not isinstance(attributes, dict):
         raise ValueError(f"invalid member attributes in a v2 request: {value[:200]}")
-    urls = texts(found.get("clientURLs"))
-    return Attributes(MemberID(int(member[1], 16)), str(found.get("name", "")), urls)
+    urls = parse_string_list(attributes.get("clientURLs"))
+    return MemberAttributes(MemberID(int(match[1], 16)), str(attributes.get("name", "")), urls)
 
 
 def apply_v2_request(data: bytes, cluster: RaftCluster) -> None:
     """Apply a v2 request. Raise ValueError in the same cases as `parse_v2_request`."""
-    found = parse_v2_request(data)
-    if isinstance(found, str):
-        cluster.set_version(found)
+    parsed = parse_v2_request(data)
+    if isinstance(parsed, str):
+        cluster.set_version(parsed)
     else:
-        cluster.set_attributes(*found)
+        cluster.set_attributes(*parsed)
 
 
-def _parse(data: bytes) -> dict[int, bytes]:
+def _parse_bytes_fields(data: bytes) -> dict[int, bytes]:
     """Return the length-delimited fields of a protobuf message, by number. Varint fields are
     skipped."""
     fields: dict[int, bytes] = {}

@@ -31,29 +31,33 @@ from kvorum.common.types import MemberID, Revision
 from kvorum.member.membership import RaftCluster
 from kvorum.member.mvcc.hash import KeyValueHash
 from kvorum.member.mvcc.store import Store
-from kvorum.member.server.cluster.peer_hashes import ClusterMismatch, PeerHash, PeerHashes
-from kvorum.member.server.consensus.awaited import until_fresh
-from kvorum.member.server.consensus.proposer import Ignored, Proposer
+from kvorum.member.server.cluster.peer_hashes import (
+    ClusterIDMismatchError,
+    PeerHashClient,
+    PeerHashResult,
+)
+from kvorum.member.server.consensus.awaited import wait_for_read_index
+from kvorum.member.server.consensus.proposer import NullCaller, Proposer
 from kvorum.member.server.consensus.raftnode import RaftNode
-from kvorum.member.server.consensus.reads import LinearizableReads
-from kvorum.member.server.errors import CorruptMember
+from kvorum.member.server.consensus.reads import LinearizableReadQueue
+from kvorum.member.server.errors import CorruptMemberError
 
-WHOLE_CLUSTER: Final = MemberID(0)
+WHOLE_CLUSTER_ID: Final = MemberID(0)
 """The member id in the alarm if the corrupt members cannot be identified."""
 
-_UNANSWERED: Final[Sequence[tuple[type[Exception], str]]] = (
+_PEER_ERROR_LOG_MESSAGES: Final[Sequence[tuple[type[Exception], str]]] = (
     (errors.FutureRev, "cannot fetch hash from slow remote peer"),
     (errors.Compacted, "cannot fetch hash from remote peer; local member is behind"),
-    (ClusterMismatch, "cluster ID mismatch"),
+    (ClusterIDMismatchError, "cluster ID mismatch"),
 )
-"""Log messages for the reasons why a member may refuse to return a hash. `PeerHashes` logs all
+"""Log messages for the reasons why a member may refuse to return a hash. `PeerHashClient` logs all
 other failures."""
 
 lg = get_logger()
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
-class CheckedServer:
+class CorruptionCheckDependencies:
     """What the checks need from this member: its data, the other members, and the log. Tests
     replace it with a fake."""
 
@@ -61,21 +65,21 @@ class CheckedServer:
     store: Store
     raft: RaftNode
     proposer: Proposer
-    reads: LinearizableReads
-    peers: PeerHashes
+    reads: LinearizableReadQueue
+    peers: PeerHashClient
 
-    async def until_fresh(self) -> None:
+    async def wait_for_read_index(self) -> None:
         """Return once all entries have been applied that were committed at the time of the call.
         Raises EtcdError."""
-        await until_fresh(self.reads)
+        await wait_for_read_index(self.reads)
 
-    def raise_corrupt(self, member: MemberID) -> None:
+    def raise_corrupt_alarm(self, member: MemberID) -> None:
         """Propose the CORRUPT alarm for a member."""
         alarm = pb.AlarmRequest(memberID=member, action=pb.AlarmRequest.ACTIVATE, alarm=pb.CORRUPT)
-        self.proposer.propose("alarm", alarm, Ignored())
+        self.proposer.propose("alarm", alarm, NullCaller())
 
 
-class CorruptionChecks:
+class CorruptionChecker:
     """The three checks. `initial_check` is called before the member serves requests, and `start`
     starts the other two.
 
@@ -83,15 +87,17 @@ class CorruptionChecks:
     seconds. 0 disables a check.
     """
 
-    def __init__(self, member: CheckedServer, *, interval: float, compact_interval: float) -> None:
+    def __init__(
+        self, member: CorruptionCheckDependencies, *, interval: float, compact_interval: float
+    ) -> None:
         self._member = member
-        self.raise_alarm = member.raise_corrupt
-        self._name = f"{member.cluster.local:x}"
+        self.raise_alarm = member.raise_corrupt_alarm
+        self._local_id_hex = f"{member.cluster.local:x}"
         self._interval = interval
         self._compact_interval = compact_interval
-        self._checked = 0
+        self._verified_revision = 0
         """The revision of the latest compaction for which all members have the same hash."""
-        self._postponed = 0
+        self._postponed_revision = 0
         """The revision of a compaction for which the members differ, while too few of them
         responded in time to identify the corrupt one."""
 
@@ -100,15 +106,17 @@ class CorruptionChecks:
         if self._interval:
             lg.info(
                 "enabled corruption checking",
-                local_member_id=self._name,
+                local_member_id=self._local_id_hex,
                 interval=timedelta(seconds=self._interval),
             )
             # On every member, because each of them may become the leader.
-            spawn(self._repeat(self._interval, self.periodic_check))
+            spawn(self._run_periodically_on_leader(self._interval, self.periodic_check))
         if self._compact_interval:
-            spawn(self._repeat(self._compact_interval, self.compact_hash_check))
+            spawn(self._run_periodically_on_leader(self._compact_interval, self.compact_hash_check))
 
-    async def _repeat(self, interval: float, check: Callable[[], Awaitable[None]]) -> None:
+    async def _run_periodically_on_leader(
+        self, interval: float, check: Callable[[], Awaitable[None]]
+    ) -> None:
         while True:
             await asyncio.sleep(interval)
             # It is enough if one member compares all of them.
@@ -131,42 +139,46 @@ class CorruptionChecks:
         """
         member = self._member
         timeout = timedelta(seconds=member.peers.timeout)
-        lg.info("starting initial corruption check", local_member_id=self._name, timeout=timeout)
+        lg.info(
+            "starting initial corruption check", local_member_id=self._local_id_hex, timeout=timeout
+        )
         # Hash the latest revision. A member that lags behind is compared at the revision that it
         # has.
-        own, _ = await member.store.hash_kv()
-        peers = await member.peers.ask(own.rev)
+        local_hash, _ = await member.store.hash_kv()
+        peers = await member.peers.fetch_all(local_hash.rev)
         # Not any(), which would stop at the first difference: each one is logged.
-        if sum(self._differs(own, peer) for peer in peers):
-            raise CorruptMember(f"{self._name} found data inconsistency with peers")
-        lg.info("initial corruption checking passed; no corruption", local_member_id=self._name)
+        if sum(self._has_hash_mismatch(local_hash, peer) for peer in peers):
+            raise CorruptMemberError(f"{self._local_id_hex} found data inconsistency with peers")
+        lg.info(
+            "initial corruption checking passed; no corruption", local_member_id=self._local_id_hex
+        )
 
-    def _differs(self, own: KeyValueHash, peer: PeerHash) -> bool:
+    def _has_hash_mismatch(self, local_hash: KeyValueHash, peer: PeerHashResult) -> bool:
         """Whether the hash of another member is comparable with this member's, and different."""
         fields = {
-            "local_member_id": self._name,
-            "local_member_revision": own.rev,
-            "local_member_compact_revision": own.compact_rev,
-            "local_member_hash": own.hash,
+            "local_member_id": self._local_id_hex,
+            "local_member_revision": local_hash.rev,
+            "local_member_compact_revision": local_hash.compact_rev,
+            "local_member_hash": local_hash.hash,
             "remote_peer_id": f"{peer.member:x}",
             "remote_peer_endpoints": peer.urls,
         }
-        theirs = peer.hash
-        if theirs is None:
-            for kind, text in _UNANSWERED:
-                if isinstance(peer.error, kind):
-                    lg.warn(text, **fields, error=str(peer.error))
+        peer_hash = peer.hash
+        if peer_hash is None:
+            for error_type, message in _PEER_ERROR_LOG_MESSAGES:
+                if isinstance(peer.error, error_type):
+                    lg.warn(message, **fields, error=str(peer.error))
             return False
         fields |= {
             "remote_peer_revision": peer.revision,
-            "remote_peer_compact_revision": theirs.compact_rev,
-            "remote_peer_hash": theirs.hash,
+            "remote_peer_compact_revision": peer_hash.compact_rev,
+            "remote_peer_hash": peer_hash.hash,
         }
-        if own.hash == theirs.hash:
+        if local_hash.hash == peer_hash.hash:
             return False
         # A hash covers what a compaction has left. After different compactions, equal data have
         # different hashes.
-        if own.compact_rev == theirs.compact_rev:
+        if local_hash.compact_rev == peer_hash.compact_rev:
             lg.warn("found different hash values from remote peer", **fields)
             return True
         lg.warn("found different compact revision values from remote peer", **fields)
@@ -187,23 +199,27 @@ class CorruptionChecks:
         """
         member = self._member
         first, _ = await member.store.hash_kv()
-        peers = await member.peers.ask(first.rev)
-        await member.until_fresh()
+        peers = await member.peers.fetch_all(first.rev)
+        await member.wait_for_read_index()
         second, revision = await member.store.hash_kv()
-        wrong = self._wrong_here(first, second)
-        answers = [(peer, peer.hash) for peer in peers if peer.hash is not None]
+        corrupt = self._check_local_hash_consistency(first, second)
+        responses = [(peer, peer.hash) for peer in peers if peer.hash is not None]
         # If the leader itself is corrupt, every correct follower differs from it.
-        if not wrong and self._is_outvoted(first, [h for _, h in answers], len(peers) + 1):
-            wrong.append(member.cluster.local)
-        for peer, theirs in answers:
-            if self._is_wrong(peer, theirs, first, second, revision):
-                wrong.append(peer.member)
+        if not corrupt and self._differs_from_majority(
+            first, [h for _, h in responses], len(peers) + 1
+        ):
+            corrupt.append(member.cluster.local)
+        for peer, peer_hash in responses:
+            if self._is_peer_corrupt(peer, peer_hash, first, second, revision):
+                corrupt.append(peer.member)
         # As in etcd, one alarm is enough, because it stops the whole cluster.
-        if wrong:
-            member.raise_corrupt(wrong[0])
-        lg.info("finished peer corruption check", number_of_peers_checked=len(answers))
+        if corrupt:
+            member.raise_corrupt_alarm(corrupt[0])
+        lg.info("finished peer corruption check", number_of_peers_checked=len(responses))
 
-    def _wrong_here(self, first: KeyValueHash, second: KeyValueHash) -> list[MemberID]:
+    def _check_local_hash_consistency(
+        self, first: KeyValueHash, second: KeyValueHash
+    ) -> list[MemberID]:
         """Return this member if it has two different hashes for the same revisions. Otherwise,
         return an empty list."""
         # If something was written in between, the revisions differ, and the hashes may differ as
@@ -221,27 +237,31 @@ class CorruptionChecks:
         )
         return [self._member.cluster.local]
 
-    def _is_outvoted(self, own: KeyValueHash, others: list[KeyValueHash], members: int) -> bool:
-        """Whether a majority of the ``members`` have the same hash, and this leader has a different
+    def _differs_from_majority(
+        self, local_hash: KeyValueHash, others: list[KeyValueHash], member_count: int
+    ) -> bool:
+        """Whether a majority of the ``member_count`` have the same hash, and this leader has a different
         one. (etcd always trusts the leader, and reports one of the others.)"""
-        comparable = Counter(each.hash for each in others if each.compact_rev == own.compact_rev)
-        [(value, count)] = comparable.most_common(1) or [(own.hash, 0)]
-        if value == own.hash or count <= members // 2:
+        comparable = Counter(
+            other.hash for other in others if other.compact_rev == local_hash.compact_rev
+        )
+        [(hash_value, count)] = comparable.most_common(1) or [(local_hash.hash, 0)]
+        if hash_value == local_hash.hash or count <= member_count // 2:
             return False
         lg.warn(
             "the leader's hash differs from that of the majority",
-            revision=own.rev,
-            compact_revision=own.compact_rev,
-            leader_id=self._name,
-            leader_hash=own.hash,
-            majority_hash=value,
+            revision=local_hash.rev,
+            compact_revision=local_hash.compact_rev,
+            leader_id=self._local_id_hex,
+            leader_hash=local_hash.hash,
+            majority_hash=hash_value,
         )
         return True
 
-    def _is_wrong(
+    def _is_peer_corrupt(
         self,
-        peer: PeerHash,
-        theirs: KeyValueHash,
+        peer: PeerHashResult,
+        peer_hash: KeyValueHash,
         first: KeyValueHash,
         second: KeyValueHash,
         revision: Revision,
@@ -249,34 +269,34 @@ class CorruptionChecks:
         """Whether the response of another member is impossible. ``first`` is the leader's hash
         before the query, ``second`` its hash after the responses, and ``revision`` its latest
         revision at that time."""
-        name = f"{peer.member:x}"
+        peer_id = f"{peer.member:x}"
         if peer.revision > revision:
             lg.warn(
                 "revision from follower must be less than or equal to leader's",
                 leader_revision=revision,
                 follower_revision=peer.revision,
-                follower_peer_id=name,
+                follower_peer_id=peer_id,
             )
             return True
-        compacted = {
+        fields = {
             "leader_compact_revision": second.compact_rev,
-            "follower_compact_revision": theirs.compact_rev,
-            "follower_peer_id": name,
+            "follower_compact_revision": peer_hash.compact_rev,
+            "follower_peer_id": peer_id,
         }
         # No member can have applied a compaction that the leader has not.
-        if theirs.compact_rev > second.compact_rev:
+        if peer_hash.compact_rev > second.compact_rev:
             lg.warn(
-                "compact revision from follower must be less than or equal to leader's", **compacted
+                "compact revision from follower must be less than or equal to leader's", **fields
             )
             return True
         # Compared with the first hash, which was computed at the revision for which the peer was
         # queried.
-        if theirs.compact_rev == first.compact_rev and theirs.hash != first.hash:
+        if peer_hash.compact_rev == first.compact_rev and peer_hash.hash != first.hash:
             lg.warn(
                 "same compact revision then hashes must match",
-                **compacted,
+                **fields,
                 leader_hash=first.hash,
-                follower_hash=theirs.hash,
+                follower_hash=peer_hash.hash,
             )
             return True
         return False
@@ -292,45 +312,49 @@ class CorruptionChecks:
         member = self._member
         lg.info(
             "starting compact hash check",
-            local_member_id=self._name,
+            local_member_id=self._local_id_hex,
             timeout=timedelta(seconds=member.peers.timeout),
         )
         count = 0
-        for own in sorted(member.store.hashes, key=lambda h: h.rev, reverse=True):
+        for local_hash in sorted(member.store.hashes, key=lambda h: h.rev, reverse=True):
             # All members had equal hashes for this compaction, and thus for everything before it.
-            if own.rev <= self._checked:
+            if local_hash.rev <= self._verified_revision:
                 break
             count += 1
-            peers = await member.peers.ask(own.rev)
-            if peers and self._settles(own, peers):
+            peers = await member.peers.fetch_all(local_hash.rev)
+            if peers and self._check_compaction_hashes(local_hash, peers):
                 break
         lg.info("finished compaction hash check", number_of_hashes_checked=count)
 
-    def _settles(self, own: KeyValueHash, peers: list[PeerHash]) -> bool:
+    def _check_compaction_hashes(
+        self, local_hash: KeyValueHash, peers: list[PeerHashResult]
+    ) -> bool:
         """Whether older compactions need not be checked, because all members agree on this one, or
         because the alarm was raised."""
-        groups, answers = self._grouped(own, peers)
+        groups, response_count = self._group_members_by_hash(local_hash, peers)
         if len(groups) > 1:
-            needed = (len(peers) + 1) // 2 + 1
-            could_tell = max(map(len, groups.values())) < needed and answers < len(peers)
+            quorum = (len(peers) + 1) // 2 + 1
+            is_inconclusive = max(map(len, groups.values())) < quorum and response_count < len(
+                peers
+            )
             # For example, one of three members is slow, and the other two differ. Unlike etcd,
             # Kvorum waits for the slow one until the next check. Otherwise, the whole cluster would
             # be reported as corrupt because of one member.
-            if could_tell and self._postponed != own.rev:
-                self._postponed = own.rev
+            if is_inconclusive and self._postponed_revision != local_hash.rev:
+                self._postponed_revision = local_hash.rev
                 lg.warn(
                     "members have different hashes, and some did not respond in time",
-                    revision=own.rev,
+                    revision=local_hash.rev,
                 )
                 return True
-            self._accuse(own, groups, members=len(peers) + 1)
+            self._raise_mismatch_alarms(local_hash, groups, member_count=len(peers) + 1)
             return True
         fields = {
-            "number_of_peers_checked": answers,
-            "revision": own.rev,
-            "compact_revision": own.compact_rev,
+            "number_of_peers_checked": response_count,
+            "revision": local_hash.rev,
+            "compact_revision": local_hash.compact_rev,
         }
-        if answers < len(peers):
+        if response_count < len(peers):
             lg.warn(
                 "skipped revision in compaction hash check; was not able to check all peers",
                 number_of_peers=len(peers),
@@ -338,58 +362,58 @@ class CorruptionChecks:
             )
             return False
         lg.info("successfully checked hash on whole cluster", **fields)
-        self._checked = max(self._checked, own.rev)
+        self._verified_revision = max(self._verified_revision, local_hash.rev)
         return True
 
-    def _grouped(
-        self, own: KeyValueHash, peers: list[PeerHash]
+    def _group_members_by_hash(
+        self, local_hash: KeyValueHash, peers: list[PeerHashResult]
     ) -> tuple[dict[int, list[MemberID]], int]:
         """Return the members, including the leader, grouped by their hash for this compaction, and
         the number of other members that have one."""
         groups: dict[int, list[MemberID]] = defaultdict(list)
-        groups[own.hash].append(self._member.cluster.local)
-        answers = 0
+        groups[local_hash.hash].append(self._member.cluster.local)
+        response_count = 0
         for peer in peers:
             # The peer's hash may have been computed after a different compaction than the leader's,
             # so it cannot be compared.
-            if peer.hash is not None and peer.hash.compact_rev == own.compact_rev:
+            if peer.hash is not None and peer.hash.compact_rev == local_hash.compact_rev:
                 groups[peer.hash.hash].append(peer.member)
-                answers += 1
+                response_count += 1
                 continue
             reason = "no response"
             if peer.hash is not None:
                 reason = (
                     f"the peer's CompactRevision {peer.hash.compact_rev} doesn't match leader's"
-                    f" CompactRevision {own.compact_rev}"
+                    f" CompactRevision {local_hash.compact_rev}"
                 )
             lg.warn(
                 "Skipped peer's hash",
                 number_of_peers=len(peers),
-                leader_id=self._name,
+                leader_id=self._local_id_hex,
                 peer_id=f"{peer.member:x}",
                 reason=reason,
             )
-        return groups, answers
+        return groups, response_count
 
-    def _accuse(
-        self, own: KeyValueHash, groups: dict[int, list[MemberID]], *, members: int
+    def _raise_mismatch_alarms(
+        self, local_hash: KeyValueHash, groups: dict[int, list[MemberID]], *, member_count: int
     ) -> None:
         """Raise the alarm for all members whose hash is not that of the majority, or for the whole
-        cluster if there is no majority. ``members`` is the total number of members.
+        cluster if there is no majority. ``member_count`` is the total number of members.
 
         Example: with the hashes a a a b c, the alarm is raised for the members with b and c. With a
         a b b c, it is raised for the whole cluster.
         """
         assert len(groups) > 1, groups
-        assert sum(map(len, groups.values())) <= members, (groups, members)
+        assert sum(map(len, groups.values())) <= member_count, (groups, member_count)
         fields = {
-            "leader_id": self._name,
-            "leader_revision": own.rev,
-            "leader_compact_revision": own.compact_rev,
-            "leader_hash": own.hash,
+            "leader_id": self._local_id_hex,
+            "leader_revision": local_hash.rev,
+            "leader_compact_revision": local_hash.compact_rev,
+            "leader_hash": local_hash.hash,
         }
         # A majority of all members, not only of those that responded.
-        majority = next((h for h, ids in groups.items() if len(ids) > members // 2), None)
+        majority = next((h for h, ids in groups.items() if len(ids) > member_count // 2), None)
         if majority is None:
             lg.error(
                 "Detected compaction hash mismatch but cannot identify the corrupted members,"
@@ -398,17 +422,17 @@ class CorruptionChecks:
             )
             # For example, if one of two members differs, it is impossible to tell which one is
             # right.
-            self._member.raise_corrupt(WHOLE_CLUSTER)
-        for value, ids in groups.items():
-            if value == majority:
+            self._member.raise_corrupt_alarm(WHOLE_CLUSTER_ID)
+        for hash_value, ids in groups.items():
+            if hash_value == majority:
                 continue
             if majority is not None:
                 for member in ids:
-                    self._member.raise_corrupt(member)
+                    self._member.raise_corrupt_alarm(member)
             lg.error(
                 "Detected compaction hash mismatch",
                 **fields,
-                peer_hash=value,
+                peer_hash=hash_value,
                 peer_ids=", ".join(f"{member:x}" for member in ids),
                 quorum_exist=majority is not None,
             )

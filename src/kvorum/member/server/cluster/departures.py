@@ -13,22 +13,22 @@ from typing import Final
 from kvorum.common.h2.server.http import (
     HttpRequest,
     HttpResponse,
-    method_not_allowed,
+    method_not_allowed_response,
     text_response,
 )
 from kvorum.common.log import get_logger
 from kvorum.common.types import MemberID
-from kvorum.member.ipc.lastwords import LastWords, decode_words
+from kvorum.member.ipc.lastwords import ExitReport, decode_exit_report
 from kvorum.member.membership import RaftCluster
 
-EXIT_SECONDS: Final = 5.0
+EXIT_GRACE_SECONDS: Final = 5.0
 """A member that is still connected this many seconds after its last words has not stopped."""
 
 lg = get_logger()
 
 
 @dataclass(eq=False, repr=False)
-class Departures:
+class PeerExitReportStore:
     """The latest last words of each member. ``active_since`` is `Transport.active_since`, and
     ``clock`` returns the event loop's time.
 
@@ -38,34 +38,36 @@ class Departures:
     cluster: RaftCluster
     active_since: Callable[[MemberID], float | None]
     clock: Callable[[], float]
-    _heard: dict[MemberID, tuple[LastWords, float]] = field(default_factory=dict)
+    _reports: dict[MemberID, tuple[ExitReport, float]] = field(default_factory=dict)
 
-    def answer(self, request: HttpRequest) -> HttpResponse:
+    def handle_request(self, request: HttpRequest) -> HttpResponse:
         """Handle a request of another member."""
         if request.method != "POST":
-            return method_not_allowed("POST")
+            return method_not_allowed_response("POST")
         try:
-            words = decode_words(request.body)
+            report = decode_exit_report(request.body)
         except ValueError as error:
             return text_response(400, f"invalid last words: {error}")
-        member = MemberID(words.member)
+        member = MemberID(report.member)
         if member == self.cluster.local or member not in self.cluster.members:
             return text_response(400, "not the id of another member")
-        self._heard[member] = (words, self.clock())
-        if not words.withdrawn:
-            lg.warn("another member has stopped", member_id=f"{member:x}", error=words.error)
+        self._reports[member] = (report, self.clock())
+        if not report.withdrawn:
+            lg.warn("another member has stopped", member_id=f"{member:x}", error=report.error)
         return HttpResponse(204, b"", [])
 
-    def look(self) -> None:
+    def withdraw_stale_reports(self) -> None:
         """Withdraw the words of members that are connected again. Call this periodically."""
-        for member, (words, received) in list(self._heard.items()):
+        for member, (report, received_at) in list(self._reports.items()):
             since = self.active_since(member)
             if member not in self.cluster.members:
-                del self._heard[member]
-            elif since is not None and (since > received or self.clock() > received + EXIT_SECONDS):
-                self._heard[member] = (words._replace(withdrawn=True), received)
+                del self._reports[member]
+            elif since is not None and (
+                since > received_at or self.clock() > received_at + EXIT_GRACE_SECONDS
+            ):
+                self._reports[member] = (report._replace(withdrawn=True), received_at)
 
-    def encoded(self) -> list[bytes]:
+    def encode_reports(self) -> list[bytes]:
         """Return all last words, for the sidecar."""
-        self.look()
-        return [words.encode() for words, _ in self._heard.values()]
+        self.withdraw_stale_reports()
+        return [report.encode() for report, _ in self._reports.values()]

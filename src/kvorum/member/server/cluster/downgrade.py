@@ -15,15 +15,15 @@ from kvorum.common.errors import EtcdError
 from kvorum.common.log import get_logger
 from kvorum.common.pb import membershippb
 from kvorum.member.membership import RaftCluster, Version, parse_version
-from kvorum.member.server.cluster.versions import MemberVersions
-from kvorum.member.server.consensus.awaited import agreed, until_fresh
+from kvorum.member.server.cluster.versions import MemberVersionFetcher
+from kvorum.member.server.consensus.awaited import propose_and_wait, wait_for_read_index
 from kvorum.member.server.consensus.proposer import Proposer
-from kvorum.member.server.consensus.reads import LinearizableReads
+from kvorum.member.server.consensus.reads import LinearizableReadQueue
 
 lg = get_logger()
 
 
-def parse_target(text: str) -> Version:
+def parse_target_version(text: str) -> Version:
     """Parse a version that an operator writes as ``3.6`` or ``3.6.0``.
 
     Raises:
@@ -36,15 +36,15 @@ def parse_target(text: str) -> Version:
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
-class Downgrades:
+class DowngradeManager:
     """Starts and ends downgrades, on any member. The methods raise `EtcdError`."""
 
     cluster: RaftCluster
     proposer: Proposer
-    reads: LinearizableReads
-    members: MemberVersions
+    reads: LinearizableReadQueue
+    member_versions: MemberVersionFetcher
 
-    _checking = False  # whether a call of `check` is in progress
+    _checking = False  # whether a call of `finish_if_complete` is in progress
 
     async def validate(self, target: str) -> str:
         """Check whether the cluster can be downgraded to ``target``. Return its current version.
@@ -54,20 +54,20 @@ class Downgrades:
                 errors.InvalidDowngradeTargetVersion, errors.DowngradeInProcess: it cannot be
                 downgraded.
         """
-        wanted = parse_target(target)
-        before = self.cluster.version
-        if not before:
+        target_version = parse_target_version(target)
+        current = self.cluster.version
+        if not current:
             raise errors.ClusterVersionUnavailable
-        await self._validate(wanted)
-        return before
+        await self._validate_target(target_version)
+        return current
 
-    async def _validate(self, target: Version) -> None:
+    async def _validate_target(self, target: Version) -> None:
         # Another member may have just started a downgrade.
-        await until_fresh(self.reads)
+        await wait_for_read_index(self.reads)
         current = parse_version(self.cluster.version)
         if current is None:
             raise errors.ClusterVersionUnavailable
-        if target != current.below():
+        if target != current.previous_minor():
             raise errors.InvalidDowngradeTargetVersion
         if self.cluster.downgrade_target:
             raise errors.DowngradeInProcess
@@ -76,14 +76,14 @@ class Downgrades:
         """Start a downgrade. Return the cluster version, which the leader will lower later. Raises
         the same errors as `validate`."""
         try:
-            wanted = parse_target(target)
-            await self._validate(wanted)
+            target_version = parse_target_version(target)
+            await self._validate_target(target_version)
         except EtcdError as error:
             lg.warn("reject downgrade request", error=str(error))
             raise
         # This goes through the log, so that every member knows about it, and a new leader continues
         # it.
-        await self._set(enabled=True, ver=str(wanted))
+        await self._propose_downgrade_info(enabled=True, ver=str(target_version))
         return self.cluster.version
 
     async def cancel(self) -> str:
@@ -96,16 +96,16 @@ class Downgrades:
         return self.cluster.version
 
     async def _cancel(self) -> None:
-        await until_fresh(self.reads)
+        await wait_for_read_index(self.reads)
         if not self.cluster.downgrade_target:
             raise errors.NoInflightDowngrade
-        await self._set(enabled=False)
+        await self._propose_downgrade_info(enabled=False)
 
-    async def _set(self, **fields: Any) -> None:
+    async def _propose_downgrade_info(self, **fields: Any) -> None:
         request = membershippb.DowngradeInfoSetRequest(**fields)
-        await agreed(self.proposer, "downgrade_info_set", request)
+        await propose_and_wait(self.proposer, "downgrade_info_set", request)
 
-    async def check(self) -> None:
+    async def finish_if_complete(self) -> None:
         """End the downgrade if every member runs the target's release. The leader calls this
         periodically. It does nothing while an earlier call is in progress."""
         target = parse_version(self.cluster.downgrade_target)
@@ -115,15 +115,15 @@ class Downgrades:
         # checks.
         self._checking = True
         try:
-            if await self._reached(target):
+            if await self._all_members_have_version(target):
                 lg.info("the cluster has been downgraded", cluster_version=str(target))
                 await self.cancel()
         finally:
             self._checking = False
 
-    async def _reached(self, target: Version) -> bool:
+    async def _all_members_have_version(self, target: Version) -> bool:
         """Whether every member has responded, and runs the release of ``target``."""
-        for member, release in (await self.members.servers()).items():
+        for member, release in (await self.member_versions.fetch_all()).items():
             # The patch number does not matter: 3.6.1 and 3.6.4 both satisfy a downgrade to 3.6.
             version = parse_version(release or "")
             # This includes members that do not respond, because they may still run the newer

@@ -24,10 +24,10 @@ lg = get_logger()
 
 
 @dataclass(eq=False, repr=False)
-class HandOver:
+class LeaderTransfer:
     """Transfers leadership to another member.
 
-    ``tick`` is the interval in seconds between two checks for a new leader. ``patience`` is the
+    ``tick`` is the interval in seconds between two checks for a new leader. ``timeout`` is the
     time in seconds after which a transfer is considered failed. Raft itself gives up after an
     election timeout.
     """
@@ -36,49 +36,52 @@ class HandOver:
     cluster: RaftCluster
     loop: asyncio.AbstractEventLoop
     tick: float
-    patience: float
+    timeout: float
     spawn: Callable[[Coroutine[Any, Any, None]], object]
 
     def __post_init__(self) -> None:
         # The time at which a transfer was started because the log's disk hangs.
-        self._tried: float | None = None
+        self._last_attempt_at: float | None = None
 
     async def run(self) -> None:
         """If this member leads, transfer leadership to the voter that has been connected for the
         longest time. Return once that member leads. If the transfer fails, this is logged, and the
         other members will hold an election."""
         raft, cluster, leader = self.raft, self.cluster, self.raft.leader
-        about = {"local_member_id": f"{cluster.local:x}", "current_leader_member_id": f"{leader:x}"}
+        fields = {
+            "local_member_id": f"{cluster.local:x}",
+            "current_leader_member_id": f"{leader:x}",
+        }
         if not raft.is_leader:
-            lg.info("skipped leadership transfer; local server is not leader", **about)
+            lg.info("skipped leadership transfer; local server is not leader", **fields)
             return
         if len(cluster.voters()) < 2:
-            lg.info("skipped leadership transfer for single voting member cluster", **about)
+            lg.info("skipped leadership transfer for single voting member cluster", **fields)
             return
-        target = self._longest_connected()
+        target = self._find_longest_connected_voter()
         if target is None:
-            lg.warn("leadership transfer failed", error="etcdserver: unhealthy cluster", **about)
+            lg.warn("leadership transfer failed", error="etcdserver: unhealthy cluster", **fields)
             return
-        about["transferee_member_id"] = f"{target:x}"
-        lg.info("leadership transfer starting", **about)
-        started = self.loop.time()
+        fields["transferee_member_id"] = f"{target:x}"
+        lg.info("leadership transfer starting", **fields)
+        started_at = self.loop.time()
         # Raft first sends the target all entries that it lacks, then tells it to campaign
         # immediately (thesis, section 3.10).
         raft.transfer_leader(target)
         while raft.leader != target:
             # The target may be stopping as well, for example because the whole cluster is being
             # shut down.
-            gone = raft.transport.active_since(target) is None
-            if gone or self.loop.time() - started > self.patience:
-                why = "lost the connection" if gone else "leader transfer took too long"
-                lg.warn("leadership transfer failed", error=f"etcdserver: {why}", **about)
+            disconnected = raft.transport.active_since(target) is None
+            if disconnected or self.loop.time() - started_at > self.timeout:
+                reason = "lost the connection" if disconnected else "leader transfer took too long"
+                lg.warn("leadership transfer failed", error=f"etcdserver: {reason}", **fields)
                 return
             # This has to poll, because Raft does not report the result of a transfer.
             await asyncio.sleep(self.tick)
-        took = timedelta(seconds=self.loop.time() - started)
-        lg.info("leadership transfer finished", took=took, **about)
+        duration = timedelta(seconds=self.loop.time() - started_at)
+        lg.info("leadership transfer finished", took=duration, **fields)
 
-    async def after_failure(self) -> None:
+    async def transfer_after_fatal_error(self) -> None:
         """If this member was the leader when it failed, tell the follower with the longest log to
         campaign now.
 
@@ -87,16 +90,16 @@ class HandOver:
         the follower's election timeout early, and the others vote by the usual rules.
         """
         raft, local = self.raft, self.cluster.local
-        connected = {
+        match_indexes = {
             voter: progress.match
             for voter, progress in (raft.progress() if raft.is_leader else {}).items()
             if voter != local
             and not progress.is_learner
             and raft.transport.active_since(voter) is not None
         }
-        if not connected:
+        if not match_indexes:
             return
-        target = max(connected, key=lambda voter: connected[voter])
+        target = max(match_indexes, key=lambda voter: match_indexes[voter])
         # The last appends use another connection. If the message overtook them, the target's log
         # could be shorter than another follower's, and it would lose the election.
         await asyncio.sleep(self.tick / 2)
@@ -104,31 +107,31 @@ class HandOver:
         raft.transport.send([Message(MsgType.TIMEOUT_NOW, target, local, term=raft.term)])
         await asyncio.sleep(0)  # the event loop writes to its sockets at the end of a turn
 
-    def check_log(self) -> None:
+    def transfer_if_stalled(self) -> None:
         """Start a transfer if this member leads and its log or the application of entries hangs.
-        If the transfer has not succeeded after ``patience`` seconds, start another one. This must
+        If the transfer has not succeeded after ``timeout`` seconds, start another one. This must
         be called periodically."""
         raft, now = self.raft, self.loop.time()
         if (
-            not (raft.is_leader and (raft.log_hangs or raft.apply_hangs))
+            not (raft.is_leader and (raft.is_wal_stalled or raft.is_apply_stalled))
             or len(self.cluster.voters()) < 2
         ):
-            self._tried = None
-        elif self._tried is None or now - self._tried >= self.patience:
-            self._tried = now
-            if raft.log_hangs:
+            self._last_attempt_at = None
+        elif self._last_attempt_at is None or now - self._last_attempt_at >= self.timeout:
+            self._last_attempt_at = now
+            if raft.is_wal_stalled:
                 lg.warn("the log's disk is not responding")
             else:
                 lg.warn("an entry is waiting for a damaged record to be repaired")
             self.spawn(self.run())
 
-    def _longest_connected(self) -> MemberID | None:
+    def _find_longest_connected_voter(self) -> MemberID | None:
         """Return the other voter that has been connected for the longest time, or None if none is
         connected."""
         active_since = self.raft.transport.active_since
         since = {
-            voter: moment
+            voter: timestamp
             for voter in self.cluster.voters()
-            if voter != self.cluster.local and (moment := active_since(voter)) is not None
+            if voter != self.cluster.local and (timestamp := active_since(voter)) is not None
         }
         return min(since, key=lambda voter: since[voter], default=None)

@@ -12,33 +12,33 @@ from kvorum.common.types import Index, MemberID
 from kvorum.member.backend import BackendError
 from kvorum.member.membership import RaftCluster
 from kvorum.member.peer.handshake import HistoryID
-from kvorum.member.peer.interface import OutgoingSnapshot, RemovedMember, WrongMember
+from kvorum.member.peer.interface import OutgoingSnapshot, RemovedMemberError, WrongRecipientError
 from kvorum.member.raft.types import Message, MsgType
 from kvorum.member.server.consensus.raftnode import RaftNode
 from kvorum.member.server.snapshots.install import SnapshotInstaller
-from kvorum.member.server.snapshots.sending import SnapshotSource
+from kvorum.member.server.snapshots.sending import OutgoingSnapshotSource
 
 lg = get_logger(__name__)
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
-class PeerHost:
-    """Implements `peer.interface.Host`, which describes the methods."""
+class ServerTransportHost:
+    """Implements `peer.interface.TransportHost`, which describes the methods."""
 
     cluster: RaftCluster
     raft: RaftNode
     installer: SnapshotInstaller
-    source: SnapshotSource
+    source: OutgoingSnapshotSource
     on_removed: Callable[[], None]
     get_history_id: Callable[[], HistoryID] = lambda: HistoryID()
-    is_in_doubt: Callable[[], bool] = lambda: False
+    is_data_suspect: Callable[[], bool] = lambda: False
     on_snapshot_failed: Callable[[], None] = lambda: None
     on_sender: Callable[[MemberID, Sequence[str]], None] = lambda member, urls: None
 
     def receive(self, message: Message) -> None:
         """Accept a Raft message. It is handled in this turn of the event loop or the next one.
         Raises RemovedMember, WrongMember."""
-        self._check(message)
+        self._check_sender_and_recipient(message)
         if message.type is MsgType.SNAP:
             # Snapshots must arrive through `receive_snapshot`, because they are useless without
             # their database.
@@ -48,20 +48,20 @@ class PeerHost:
 
     async def receive_snapshot(self, message: Message, database: Path) -> None:
         """Accept a MsgSnap with its database. Raises RemovedMember, WrongMember, SnapError."""
-        self._check(message)
+        self._check_sender_and_recipient(message)
         assert message.snapshot is not None
         # The database comes first. Once Raft has the message, the snapshot is recorded in the log,
         # and a member with such a log cannot start without the database.
-        await self.installer.adopt(database, message.snapshot.metadata.index)
+        await self.installer.save_received_database(database, message.snapshot.metadata.index)
         self.raft.receive(message)
 
-    async def receive_index(self, message: Message, index: Path) -> None:
+    async def receive_key_index(self, message: Message, index: Path) -> None:
         """Accept the key index of a database that is sent next. Raises RemovedMember, WrongMember,
         OSError."""
-        self._check(message)
-        await self.installer.adopt_index(index)
+        self._check_sender_and_recipient(message)
+        await self.installer.save_received_index(index)
 
-    def _check(self, message: Message) -> None:
+    def _check_sender_and_recipient(self, message: Message) -> None:
         """Raise RemovedMember or WrongMember if the message comes from a removed member, or is not
         for this one."""
         # A removed member that is still running would disturb the others with its elections (Raft
@@ -72,39 +72,43 @@ class PeerHost:
                 local_member_id=f"{self.cluster.local:x}",
                 removed_member_id=f"{message.from_:x}",
             )
-            raise RemovedMember(f"{message.from_:x}")
+            raise RemovedMemberError(f"{message.from_:x}")
         if message.to != self.cluster.local:
             lg.warn(
                 "rejected Raft message to mismatch member",
                 local_member_id=f"{self.cluster.local:x}",
                 mismatch_member_id=f"{message.to:x}",
             )
-            raise WrongMember(f"{message.to:x}")
+            raise WrongRecipientError(f"{message.to:x}")
 
     def snapshot_directory(self) -> Path:
         return self.installer.files.directory
 
     def open_snapshot(
-        self, message: Message, *, image: bool = False
+        self, message: Message, *, raw: bool = False
     ) -> AbstractAsyncContextManager[OutgoingSnapshot]:
         """Return the database for a MsgSnap. Raises BackendError, also while its data may be wrong,
         or while this member is still replacing it. That can happen if it received a snapshot and
         became the leader shortly afterwards."""
-        self._check_whole()
-        return self.source.open(message, image=image)
+        self._check_database_sendable()
+        return self.source.open_snapshot(message, image=raw)
 
-    def open_index(self, message: Message) -> AbstractAsyncContextManager[OutgoingSnapshot | None]:
+    def open_key_index(
+        self, message: Message
+    ) -> AbstractAsyncContextManager[OutgoingSnapshot | None]:
         """Return the key index for the receiver of a MsgSnap. Raises the same errors as
         `open_snapshot`."""
-        from kvorum.member.server.snapshots.dbsnapshot import open_index  # few members need this
+        from kvorum.member.server.snapshots.dbsnapshot import (
+            open_index_stream,  # few members need this
+        )
 
-        self._check_whole()
-        return open_index(self.source.backend, message)
+        self._check_database_sendable()
+        return open_index_stream(self.source.backend, message)
 
-    def _check_whole(self) -> None:
-        if self.installer.busy:
+    def _check_database_sendable(self) -> None:
+        if self.installer.is_installing:
             raise BackendError("the database is being replaced")
-        if self.is_in_doubt():
+        if self.is_data_suspect():
             raise BackendError("this member's own data is in doubt")
 
     def history_id(self) -> HistoryID:
@@ -122,7 +126,7 @@ class PeerHost:
     def report_snapshot(self, member: MemberID, ok: bool) -> None:
         # First release the log, then notify Raft, which starts sending the entries that were
         # protected.
-        self.source.reported(member, ok)
-        self.raft.report_snapshot(member, ok, self.source.sent.pop(member, Index(0)))
+        self.source.on_send_finished(member, ok)
+        self.raft.report_snapshot(member, ok, self.source.in_flight.pop(member, Index(0)))
         if not ok:
             self.on_snapshot_failed()

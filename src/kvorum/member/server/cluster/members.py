@@ -21,18 +21,18 @@ from kvorum.common.log import get_logger
 from kvorum.common.net.urls import NO_PEER_URL, parse_url
 from kvorum.common.telemetry import ServerMetrics
 from kvorum.common.types import MemberID
-from kvorum.member.membership import ClusterMember, RaftCluster, changes, member_id, quorum
+from kvorum.member.membership import ClusterMember, RaftCluster, changes, compute_member_id, quorum
 from kvorum.member.raft.progress import ProgressState
 from kvorum.member.raft.types import ConfChange
-from kvorum.member.server.cluster.to_leader import ToLeader, TryAgain
-from kvorum.member.server.consensus.awaited import Awaited, RequestFailed
-from kvorum.member.server.consensus.catchup import CatchUp
+from kvorum.member.server.cluster.to_leader import LeaderForwarder, RetryableForwardError
+from kvorum.member.server.consensus.awaited import AwaitableCaller, RequestFailedError
+from kvorum.member.server.consensus.catchup import ApplyWaiter
 from kvorum.member.server.consensus.raftnode import RaftNode
 
 PROMOTE_PATH: Final = "/members/promote/"
-READY: Final = 0.9
+MIN_LEARNER_PROGRESS: Final = 0.9
 """The share of the leader's log that a learner must have before it can be promoted, as in etcd."""
-ANSWER_TICKS: Final = 5
+RESPONSE_TIMEOUT_TICKS: Final = 5
 """Number of heartbeats to wait for a member's response. A member that works responds sooner."""
 
 TRANSFER_TIMEOUT_TEXT: Final = "etcdserver: request timed out, leader transfer took too long"
@@ -41,12 +41,12 @@ NOT_LEARNER_TEXT: Final = "membership: can only promote a learner member"
 """Error messages between members, as in etcd. Clients receive different messages for the same
 errors."""
 
-_MAX_REPLY: Final = 1 << 20
+_MAX_RESPONSE_BYTES: Final = 1 << 20
 
 lg = get_logger()
 
 
-class NoPeerPort(
+class NoPeerAddressError(
     errors.FailedPrecondition,
     message="this embedded member has no peer address: start it with listen_peer_urls, and set "
     "the same URL with `kvorumctl member update`",
@@ -55,7 +55,7 @@ class NoPeerPort(
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
-class MemberChanges:
+class MembershipManager:
     """Handles the requests of the gRPC service Cluster, and MoveLeader.
 
     Every method may raise an `EtcdError`. After a change, the methods return the resulting members,
@@ -66,8 +66,8 @@ class MemberChanges:
 
     cluster: RaftCluster
     raft: RaftNode
-    catch_up: CatchUp
-    to_leader: ToLeader
+    apply_waiter: ApplyWaiter
+    forwarder: LeaderForwarder
     metrics: ServerMetrics
     strict: bool
     tick: float
@@ -87,33 +87,33 @@ class MemberChanges:
             errors.MemberExist, errors.PeerURLExist, errors.TooManyLearners: see `RaftCluster`.
             NoPeerPort: the new member could never connect to this one.
         """
-        urls = checked_urls(peer_urls)
+        urls = normalize_peer_urls(peer_urls)
         local = self.cluster.members.get(self.cluster.local)
         if local is not None and local.peer_urls == (str(NO_PEER_URL),):
-            raise self._refusal("add", local.id, NoPeerPort())
+            raise self._log_rejection("add", local.id, NoPeerAddressError())
         # The ID depends on the URLs and the time in seconds. The ID of a removed member is never
         # reused. A member that is removed and added again within a second gets the ID of the next
         # second. (etcd returns "member not found".)
         for seconds in itertools.count(int(self.wall_clock())):
-            identity = member_id(urls, "", unix_seconds=seconds)
-            member = ClusterMember(identity, urls, is_learner=learner)
+            new_id = compute_member_id(urls, "", unix_seconds=seconds)
+            member = ClusterMember(new_id, urls, is_learner=learner)
             # Without the check, the operator can repair a cluster that is down to its last members.
             if self.strict:
                 self._check_add(member)
             try:
-                return member, await self.configure(changes.adding(member))
+                return member, await self.propose_conf_change(changes.make_add_change(member))
             except errors.MemberNotFound:
-                if identity not in self.cluster.removed:
+                if new_id not in self.cluster.removed:
                     raise
         raise AssertionError("there is always another second")
 
     def _check_add(self, member: ClusterMember) -> None:
         members = self.cluster.members.values()
         # A learner does not vote, so it does not increase the quorum.
-        if not member.is_learner and not quorum.enough_started_to_add(members):
-            raise self._refusal("add", member.id, errors.MemberNotEnoughStarted())
-        if not quorum.healthy_to_add(members, self.is_steady):
-            raise self._refusal("add", member.id, errors.Unhealthy())
+        if not member.is_learner and not quorum.has_started_quorum_after_add(members):
+            raise self._log_rejection("add", member.id, errors.MemberNotEnoughStarted())
+        if not quorum.has_connected_quorum_after_add(members, self.has_stable_connection):
+            raise self._log_rejection("add", member.id, errors.Unhealthy())
 
     async def update(self, member: MemberID, peer_urls: Sequence[str]) -> list[ClusterMember]:
         """Change the peer URLs of a member.
@@ -123,10 +123,12 @@ class MemberChanges:
                 them, and then every member crashes when it applies the change.)
             errors.MemberNotFound, errors.PeerURLExist: see `RaftCluster`.
         """
-        checked_urls(peer_urls)
+        normalize_peer_urls(peer_urls)
         # The URLs are logged exactly as they were given. etcd normalizes them only when it adds a
         # member.
-        return await self.configure(changes.updating(ClusterMember(member, tuple(peer_urls))))
+        return await self.propose_conf_change(
+            changes.make_update_change(ClusterMember(member, tuple(peer_urls)))
+        )
 
     async def remove(self, member: MemberID) -> list[ClusterMember]:
         """Remove a member.
@@ -137,51 +139,51 @@ class MemberChanges:
         """
         if self.strict:
             self._check_remove(member)
-        return await self.configure(changes.removing(member))
+        return await self.propose_conf_change(changes.make_remove_change(member))
 
-    def _check_remove(self, leaving: MemberID) -> None:
-        known = self.cluster.members.get(leaving)
+    def _check_remove(self, target: MemberID) -> None:
+        member = self.cluster.members.get(target)
         # A learner is not part of the quorum.
-        if known is not None and known.is_learner:
+        if member is not None and member.is_learner:
             return
         members = self.cluster.members.values()
-        if not quorum.enough_started_to_remove(members, leaving):
-            raise self._refusal("remove", leaving, errors.MemberNotEnoughStarted())
-        if leaving != self.cluster.local and self.raft.transport.active_since(leaving) is None:
+        if not quorum.has_started_quorum_after_remove(members, target):
+            raise self._log_rejection("remove", target, errors.MemberNotEnoughStarted())
+        if target != self.cluster.local and self.raft.transport.active_since(target) is None:
             return  # the member is down, so removing it does not reduce the number of running ones
-        if not quorum.healthy_to_remove(members, self.is_steady):
-            raise self._refusal("remove", leaving, errors.Unhealthy())
+        if not quorum.has_connected_quorum_after_remove(members, self.has_stable_connection):
+            raise self._log_rejection("remove", target, errors.Unhealthy())
 
-    def _refusal(self, what: str, member: MemberID, error: EtcdError) -> EtcdError:
+    def _log_rejection(self, action: str, member: MemberID, error: EtcdError) -> EtcdError:
         """Log that a change is refused. Return the error, which the caller raises."""
         lg.warn(
-            f"rejecting member {what} request",
+            f"rejecting member {action} request",
             local_member_id=f"{self.cluster.local:x}",
             requested_member_id=f"{member:x}",
             error=str(error),
         )
         return error
 
-    def is_steady(self, member: MemberID) -> bool:
-        """Whether a member has been connected for at least `quorum.STEADY` seconds."""
+    def has_stable_connection(self, member: MemberID) -> bool:
+        """Whether a member has been connected for at least `quorum.HEALTH_INTERVAL_SECONDS` seconds."""
         if member == self.cluster.local:
             return True
         since = self.raft.transport.active_since(member)
-        return since is not None and since < self.loop.time() - quorum.STEADY
+        return since is not None and since < self.loop.time() - quorum.HEALTH_INTERVAL_SECONDS
 
-    async def configure(self, change: ConfChange) -> list[ClusterMember]:
+    async def propose_conf_change(self, change: ConfChange) -> list[ClusterMember]:
         """Propose a change without checking the quorum. Return the members once it has been applied
         here."""
-        answer = Awaited()
-        self.raft.propose_conf_change(change, answer)
-        await answer
+        caller = AwaitableCaller()
+        self.raft.propose_conf_change(change, caller)
+        await caller
         lg.info(
             "applied a configuration change through raft",
             local_member_id=f"{self.cluster.local:x}",
             raft_conf_change=str(change.type),
             raft_conf_change_node_id=f"{change.node_id:x}",
         )
-        return self.cluster.sorted()
+        return self.cluster.sorted_members()
 
     # Promotion
 
@@ -190,35 +192,35 @@ class MemberChanges:
         other member forwards the request to the leader, with the caller's ``token``.
 
         Raises:
-            errors.LearnerNotReady: the learner has less than `READY` of the leader's log, or is
+            errors.LearnerNotReady: the learner has less than `MIN_LEARNER_PROGRESS` of the leader's log, or is
                 currently not replicating. (etcd also promotes a learner that is down or has lost
                 its data.)
             errors.MemberNotFound, errors.MemberNotLearner: there is no such learner.
             errors.MemberNotEnoughStarted: too few of the other voters have started.
             errors.NoLeader, errors.Timeout: the leader could not be reached.
         """
-        return await self.to_leader.ask(
-            lambda: self._promote_here(member),
-            lambda url: self._promote_there(url, member, token),
+        return await self.forwarder.serve_or_forward(
+            lambda: self._promote_as_leader(member),
+            lambda url: self._forward_promote(url, member, token),
         )
 
-    async def _promote_here(self, member: MemberID) -> list[ClusterMember]:
+    async def _promote_as_leader(self, member: MemberID) -> list[ClusterMember]:
         try:
             await self._check_promote(member)
-            members = await self.configure(changes.promoting(member))
+            members = await self.propose_conf_change(changes.make_promote_change(member))
         except errors.NotLeader:
             # This is not counted as a failure. The request is sent to the leader next, which does
             # its own counting.
             raise
-        except (EtcdError, RequestFailed) as error:
-            self.metrics.promote_failures.with_labels(peer_text(error)).value += 1
+        except (EtcdError, RequestFailedError) as error:
+            self.metrics.promote_failures.with_labels(format_error_for_peer(error)).value += 1
             raise
         self.metrics.promote_successes.value += 1
         return members
 
     async def _check_promote(self, member: MemberID) -> None:
         # The learner may have been added by an entry that is committed but not applied yet.
-        await self.catch_up.until_done()
+        await self.apply_waiter.wait_until_caught_up()
         progress = self.raft.progress()
         # Only a leader tracks the progress of other members.
         if not progress:
@@ -226,20 +228,22 @@ class MemberChanges:
         learner = progress.get(member)
         if learner is None:
             raise errors.MemberNotFound
-        own = progress.get(self.cluster.local)
-        if own is None:
+        leader = progress.get(self.cluster.local)
+        if leader is None:
             # This member has applied its own removal, but is still the leader for a moment.
             raise errors.NotLeader
         # A voter is refused later, when the entry is applied.
         is_learner = member in self.cluster.learners()
         # Example: the leader's log ends at entry 1000. The learner must have entry 900.
-        if learner.match < READY * own.match or (is_learner and not await self._takes_part(member)):
-            raise self._refusal("promote", member, errors.LearnerNotReady())
+        if learner.match < MIN_LEARNER_PROGRESS * leader.match or (
+            is_learner and not await self._is_replicating(member)
+        ):
+            raise self._log_rejection("promote", member, errors.LearnerNotReady())
         members = self.cluster.members.values()
-        if self.strict and not quorum.enough_started_to_promote(members):
-            raise self._refusal("promote", member, errors.MemberNotEnoughStarted())
+        if self.strict and not quorum.has_started_quorum_after_promote(members):
+            raise self._log_rejection("promote", member, errors.MemberNotEnoughStarted())
 
-    async def _takes_part(self, member: MemberID) -> bool:
+    async def _is_replicating(self, member: MemberID) -> bool:
         """Whether a member accepts what the leader sends.
 
         After each election timeout and each lost connection, the leader no longer knows which
@@ -247,42 +251,42 @@ class MemberChanges:
         A member that has lost its log rejects all appends, so Raft keeps probing it for a common
         entry and never changes its state.
         """
-        for _ in range(ANSWER_TICKS):
+        for _ in range(RESPONSE_TIMEOUT_TICKS):
             progress = self.raft.progress()
             if not progress:
                 raise errors.NotLeader
-            found = progress.get(member)
-            if found is None:
+            peer = progress.get(member)
+            if peer is None:
                 raise errors.MemberNotFound
             # All three are needed. After a disconnection, Raft may consider a learner active until
             # the next election timeout. And the transport may be connected to a learner that has
             # lost its data.
             connected = self.raft.transport.active_since(member) is not None
-            if connected and found.recent_active and found.state is ProgressState.REPLICATE:
+            if connected and peer.recent_active and peer.state is ProgressState.REPLICATE:
                 return True
             await asyncio.sleep(self.tick)
         return False
 
-    async def _promote_there(self, url: str, member: MemberID, token: str) -> list[ClusterMember]:
-        reply = await self.to_leader.http.request(
+    async def _forward_promote(self, url: str, member: MemberID, token: str) -> list[ClusterMember]:
+        response = await self.forwarder.http.request(
             "POST",
             url,
             f"{PROMOTE_PATH}{member}",
             headers={"Authorization": token} if token else {},
             timeout=None,
-            max_body=_MAX_REPLY,
+            max_body=_MAX_RESPONSE_BYTES,
         )
-        if reply.status == 200:
-            return members_from_json(reply.body)
-        text = reply.body.decode(errors="replace")
-        if reply.status == 404:
+        if response.status == 200:
+            return members_from_json(response.body)
+        text = response.body.decode(errors="replace")
+        if response.status == 404:
             raise errors.MemberNotFound
         # Status 412 is used for two errors, which differ only in their messages.
-        if reply.status == 412 and errors.LearnerNotReady.message in text:
+        if response.status == 412 and errors.LearnerNotReady.message in text:
             raise errors.LearnerNotReady
-        if reply.status == 412 and NOT_LEARNER_TEXT in text:
+        if response.status == 412 and NOT_LEARNER_TEXT in text:
             raise errors.MemberNotLearner
-        raise TryAgain(text)
+        raise RetryableForwardError(text)
 
     # The leader
 
@@ -303,21 +307,21 @@ class MemberChanges:
             raise errors.BadLeaderTransferee
         lg.info("leadership transfer starting", transferee_member_id=f"{target:x}")
         self.raft.transfer_leader(target)
-        leads = await self.to_leader.leadership.until(
-            lambda: self.raft.leader == target, self.to_leader.deadline()
+        transferred = await self.forwarder.leadership.wait_until(
+            lambda: self.raft.leader == target, self.forwarder.new_deadline()
         )
-        if not leads:
-            raise RequestFailed(TRANSFER_TIMEOUT_TEXT)
+        if not transferred:
+            raise RequestFailedError(TRANSFER_TIMEOUT_TEXT)
         lg.info("leadership transfer finished", transferee_member_id=f"{target:x}")
 
 
-def checked_urls(texts: Sequence[str]) -> tuple[str, ...]:
+def normalize_peer_urls(urls: Sequence[str]) -> tuple[str, ...]:
     """Return peer URLs in the form in which etcd adds them: parsed and sorted. Raises
     errors.MemberBadURLs."""
-    if not texts:
+    if not urls:
         raise errors.MemberBadURLs
     try:
-        return tuple(sorted(str(parse_url(text)) for text in texts))
+        return tuple(sorted(str(parse_url(url)) for url in urls))
     except ValueError as error:
         raise errors.MemberBadURLs from error
 
@@ -333,10 +337,10 @@ def members_from_json(data: bytes) -> list[ClusterMember]:
         records: Any = parse_json(data)
         return [ClusterMember.from_json(json.dumps(record).encode()) for record in records]
     except (ValueError, TypeError) as error:
-        raise TryAgain(f"not a valid list of members: {error}") from error
+        raise RetryableForwardError(f"not a valid list of members: {error}") from error
 
 
-def peer_text(error: Exception) -> str:
+def format_error_for_peer(error: Exception) -> str:
     """Return the message that members send to each other for an error. It is also the error's label
     in the metrics."""
     if isinstance(error, errors.MemberNotFound):

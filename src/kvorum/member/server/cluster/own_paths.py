@@ -9,34 +9,36 @@ from kvorum.common.config import ServerConfig
 from kvorum.common.h2.server.http import HttpHandler, HttpRequest, HttpResult, text_response
 from kvorum.common.net.urls import is_ip
 from kvorum.member.membership import RaftCluster
-from kvorum.member.peer.handshake import CLUSTER_ID
-from kvorum.member.server.cluster.peer_hashes import MISMATCH
+from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
+from kvorum.member.server.cluster.peer_hashes import CLUSTER_ID_MISMATCH_TEXT
 
 
-def for_members(config: ServerConfig, cluster: RaftCluster, handler: HttpHandler) -> HttpHandler:
-    """Return a handler that requires what members send: the cluster's ID, and a ``Host`` from this
+def require_peer_host_and_cluster_id(
+    config: ServerConfig, cluster: RaftCluster, handler: HttpHandler
+) -> HttpHandler:
+    """Return a handler that requires what members send: the cluster's ID, and a ``TransportHost`` from this
     member's peer URLs. A web page can set the first, but after DNS rebinding, the second is the
     attacker's domain. With TLS, the certificate rules that out."""
 
-    def own_names() -> Iterator[str]:
+    def iter_local_hostnames() -> Iterator[str]:
         yield "localhost"
         for url in (*config.initial_advertise_peer_urls, *config.listen_peer_urls):
             yield url.host.lower()
-        if own := cluster.members.get(cluster.local):
-            yield from (_host(url) for url in own.peer_urls)
+        if local := cluster.members.get(cluster.local):
+            yield from (_parse_hostname(url) for url in local.peer_urls)
 
-    def checked(request: HttpRequest) -> HttpResult:
-        host = _host(f"//{request.header('host')}")
-        if not (request.secure or is_ip(host) or (host and host in own_names())):
+    def guarded_handler(request: HttpRequest) -> HttpResult:
+        host = _parse_hostname(f"//{request.header('host')}")
+        if not (request.secure or is_ip(host) or (host and host in iter_local_hostnames())):
             return text_response(421, "this is not a peer URL of this member")
-        if request.header(CLUSTER_ID.lower()) != f"{cluster.id:x}":
-            return text_response(412, MISMATCH)
+        if request.header(CLUSTER_ID_HEADER.lower()) != f"{cluster.id:x}":
+            return text_response(412, CLUSTER_ID_MISMATCH_TEXT)
         return handler(request)
 
-    return checked
+    return guarded_handler
 
 
-def _host(url: str) -> str:
+def _parse_hostname(url: str) -> str:
     try:
         return urlsplit(url).hostname or ""
     except ValueError:  # such as an IPv6 address without its closing bracket

@@ -20,56 +20,56 @@ from kvorum.common.types import MemberID, Revision
 from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.mvcc.hash import KeyValueHash
 from kvorum.member.mvcc.store import Store
-from kvorum.member.peer.handshake import CLUSTER_ID
-from kvorum.member.peer.http_client import HttpClient, HttpReply
+from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
+from kvorum.member.peer.http_client import ClientResponse, HttpClient
 
 HASH_PATH: Final = "/members/hashkv"
 
-MAX_HASHES: Final = 16
+MAX_CONCURRENT_HASHES: Final = 16
 """Number of requests that are served at the same time. Each of them reads the whole database."""
-MAX_REPLY: Final = 64 << 10
+MAX_RESPONSE_BYTES: Final = 64 << 10
 """Maximum size of a response, in bytes."""
-MISMATCH: Final = "cluster ID mismatch"
+CLUSTER_ID_MISMATCH_TEXT: Final = "cluster ID mismatch"
 
-_JSON: Final = ("Content-Type", "application/json")
+_JSON_HEADER: Final = ("Content-Type", "application/json")
 _MIN_INT64: Final = -(1 << 63)
 _MAX_INT64: Final = (1 << 63) - 1
 
 lg = get_logger()
 
 
-class HashRoute:
+class HashKVHandler:
     """Serves the requests of other members. Revision 0, or none, means the latest one."""
 
     def __init__(self, cluster: RaftCluster, store: Store) -> None:
         self._cluster = cluster
         self._store = store
-        self._places = asyncio.Semaphore(MAX_HASHES)
+        self._semaphore = asyncio.Semaphore(MAX_CONCURRENT_HASHES)
 
     async def handle(self, request: HttpRequest) -> HttpResponse:
-        given = request.header(CLUSTER_ID.lower())
+        cluster_id = request.header(CLUSTER_ID_HEADER.lower())
         # As in etcd, the header is optional, but must be correct if it is present.
-        if given and given != f"{self._cluster.id:x}":
-            return text_response(412, MISMATCH)
+        if cluster_id and cluster_id != f"{self._cluster.id:x}":
+            return text_response(412, CLUSTER_ID_MISMATCH_TEXT)
         try:
-            revision = _int64(_parsed(request.body), "revision")
+            revision = _get_int64_field(_parse_json_object(request.body), "revision")
         except ValueError:
             return text_response(400, "error unmarshalling request")
-        if self._places.locked():
+        if self._semaphore.locked():
             return text_response(503, errors.RequestTooManyRequests.message)
         try:
             # The hash is computed in a thread, while the event loop continues.
-            async with self._places:
-                found, current = await self._store.hash_kv(revision)
+            async with self._semaphore:
+                kv_hash, current_rev = await self._store.hash_kv(revision)
         except EtcdError as error:
             lg.warn("failed to get hashKV", requested_revision=revision, error=str(error))
-            # The requesting member recognizes the error by this message, see `_REFUSALS`.
-            return text_response(400, _bare(type(error)))
-        headers = [_JSON, (CLUSTER_ID, f"{self._cluster.id:x}")]
-        return HttpResponse(200, _encode(found, current), headers)
+            # The requesting member recognizes the error by this message, see `_ERROR_RESPONSES`.
+            return text_response(400, _strip_error_prefix(type(error)))
+        headers = [_JSON_HEADER, (CLUSTER_ID_HEADER, f"{self._cluster.id:x}")]
+        return HttpResponse(200, _encode_hash_response(kv_hash, current_rev), headers)
 
 
-def _parsed(body: bytes) -> dict[str, Any]:
+def _parse_json_object(body: bytes) -> dict[str, Any]:
     """Parse a JSON object into a dict, which is empty for ``null``. Raise ValueError for anything
     else."""
     fields = parse_json(body)
@@ -78,7 +78,7 @@ def _parsed(body: bytes) -> dict[str, Any]:
     return fields or {}
 
 
-def _int64(fields: Mapping[str, Any], name: str) -> int:
+def _get_int64_field(fields: Mapping[str, Any], name: str) -> int:
     """Return a field that Go reads as an int64, or 0 if it is missing. Raises ValueError."""
     value = fields.get(name) or 0
     # Not isinstance, because a bool is an int in Python, and Go does not accept a bool here.
@@ -87,26 +87,28 @@ def _int64(fields: Mapping[str, Any], name: str) -> int:
     return value
 
 
-def _encode(found: KeyValueHash, current: Revision) -> bytes:
+def _encode_hash_response(kv_hash: KeyValueHash, current_rev: Revision) -> bytes:
     """Encode a response as Go does: in the order of etcd's struct, and without fields that are
     0."""
     numbers = {
-        "hash": found.hash,
-        "compact_revision": found.compact_rev,
-        "hash_revision": found.rev,
+        "hash": kv_hash.hash,
+        "compact_revision": kv_hash.compact_rev,
+        "hash_revision": kv_hash.rev,
     }
     # These are marked "omitempty" in etcd's struct.
-    given = {name: number for name, number in numbers.items() if number}
-    return json.dumps({"header": {"revision": current}, **given}, separators=(",", ":")).encode()
+    nonzero = {name: number for name, number in numbers.items() if number}
+    return json.dumps(
+        {"header": {"revision": current_rev}, **nonzero}, separators=(",", ":")
+    ).encode()
 
 
-def _bare(error: type[EtcdError]) -> str:
+def _strip_error_prefix(error: type[EtcdError]) -> str:
     """Return an error's message without the prefix ``etcdserver: ``. On this path, etcd returns the
     errors of its store, which have no prefix."""
     return error.message.removeprefix("etcdserver: ")
 
 
-class PeerHash(NamedTuple):
+class PeerHashResult(NamedTuple):
     """The response of another member: its ``hash``, and its latest ``revision``. If the member did
     not respond, ``hash`` is None, and ``error`` is the reason."""
 
@@ -117,14 +119,14 @@ class PeerHash(NamedTuple):
     error: Exception | None = None
 
 
-class ClusterMismatch(Exception):
+class ClusterIDMismatchError(Exception):
     """Raised when the queried member belongs to another cluster."""
 
     def __init__(self) -> None:
-        super().__init__(MISMATCH)
+        super().__init__(CLUSTER_ID_MISMATCH_TEXT)
 
 
-class PeerHashes:
+class PeerHashClient:
     """Requests hashes from the other members. ``timeout`` applies to each URL of a member, in
     seconds."""
 
@@ -133,22 +135,26 @@ class PeerHashes:
         self._http = http
         self.timeout = timeout
 
-    async def ask(self, revision: int) -> list[PeerHash]:
+    async def fetch_all(self, revision: int) -> list[PeerHashResult]:
         """Request the hash at ``revision`` from all other members at the same time (0 for the
-        latest revision). Return one `PeerHash` for each, sorted by member id."""
-        others = [member for member in self._cluster.others() if member.peer_urls]
+        latest revision). Return one `PeerHashResult` for each, sorted by member id."""
+        others = [member for member in self._cluster.remote_members() if member.peer_urls]
         # At the same time, because each hash takes as long as reading the whole database.
-        return list(await asyncio.gather(*(self.ask_member(member, revision) for member in others)))
+        return list(
+            await asyncio.gather(*(self.fetch_from_member(member, revision) for member in others))
+        )
 
-    async def ask_member(self, member: ClusterMember, revision: int) -> PeerHash:
-        """Like `ask`, for one member."""
-        failure: Exception | None = None
+    async def fetch_from_member(self, member: ClusterMember, revision: int) -> PeerHashResult:
+        """Like `fetch_all`, for one member."""
+        last_error: Exception | None = None
         # All URLs of a member lead to the same data, so the first response is enough.
         for url in member.peer_urls:
             try:
-                found, current = _decode(await self._request(url, revision))
-            except (OSError, ValueError, EtcdError, ClusterMismatch) as error:
-                failure = error
+                kv_hash, current_rev = _decode_hash_response(
+                    await self._send_request(url, revision)
+                )
+            except (OSError, ValueError, EtcdError, ClusterIDMismatchError) as error:
+                last_error = error
                 lg.warn(
                     "failed hash kv request",
                     local_member_id=f"{self._cluster.local:x}",
@@ -157,49 +163,54 @@ class PeerHashes:
                     error=str(error) or type(error).__name__,
                 )
             else:
-                return PeerHash(member.id, member.peer_urls, found, current)
-        return PeerHash(member.id, member.peer_urls, error=failure)
+                return PeerHashResult(member.id, member.peer_urls, kv_hash, current_rev)
+        return PeerHashResult(member.id, member.peer_urls, error=last_error)
 
-    async def _request(self, url: str, revision: int) -> HttpReply:
+    async def _send_request(self, url: str, revision: int) -> ClientResponse:
         # etcd sends the revision in the body of a GET request.
-        asked = {"revision": revision} if revision else {}
+        body = {"revision": revision} if revision else {}
         return await self._http.request(
             "GET",
             url,
             HASH_PATH,
-            headers={"Content-Type": "application/json", CLUSTER_ID: f"{self._cluster.id:x}"},
-            body=json.dumps(asked, separators=(",", ":")).encode(),
+            headers={
+                "Content-Type": "application/json",
+                CLUSTER_ID_HEADER: f"{self._cluster.id:x}",
+            },
+            body=json.dumps(body, separators=(",", ":")).encode(),
             timeout=self.timeout,
-            max_body=MAX_REPLY,
+            max_body=MAX_RESPONSE_BYTES,
         )
 
 
-_REFUSALS: Final[Sequence[tuple[int, str, type[Exception]]]] = (
-    (400, _bare(errors.Compacted), errors.Compacted),
-    (400, _bare(errors.FutureRev), errors.FutureRev),
-    (412, MISMATCH, ClusterMismatch),
+_ERROR_RESPONSES: Final[Sequence[tuple[int, str, type[Exception]]]] = (
+    (400, _strip_error_prefix(errors.Compacted), errors.Compacted),
+    (400, _strip_error_prefix(errors.FutureRev), errors.FutureRev),
+    (412, CLUSTER_ID_MISMATCH_TEXT, ClusterIDMismatchError),
 )
 """Responses that represent an error: the status, a part of the message, and the error."""
 
 
-def _decode(reply: HttpReply) -> tuple[KeyValueHash, int]:
+def _decode_hash_response(response: ClientResponse) -> tuple[KeyValueHash, int]:
     """Return the hash and the latest revision in a response.
 
     Raises:
         errors.Compacted, errors.FutureRev, ClusterMismatch: the member refused.
         ValueError: the response is invalid.
     """
-    if reply.status != 200:
-        text = reply.body.decode(errors="replace").strip()
+    if response.status != 200:
+        text = response.body.decode(errors="replace").strip()
         # The status alone is not enough, because 400 is used for several errors.
-        for status, part, error in _REFUSALS:
-            if reply.status == status and part in text:
+        for status, substring, error in _ERROR_RESPONSES:
+            if response.status == status and substring in text:
                 raise error()
-        raise ValueError(f"unknown error: {reply.status} {text[:200]}")
-    fields = _parsed(reply.body)
+        raise ValueError(f"unknown error: {response.status} {text[:200]}")
+    fields = _parse_json_object(response.body)
     if not isinstance(fields.get("header"), dict):
-        raise ValueError(f"expected a hash, but got {reply.body[:200]!r}")
-    found = KeyValueHash(
-        _int64(fields, "hash"), _int64(fields, "compact_revision"), _int64(fields, "hash_revision")
+        raise ValueError(f"expected a hash, but got {response.body[:200]!r}")
+    kv_hash = KeyValueHash(
+        _get_int64_field(fields, "hash"),
+        _get_int64_field(fields, "compact_revision"),
+        _get_int64_field(fields, "hash_revision"),
     )
-    return found, _int64(fields["header"], "revision")
+    return kv_hash, _get_int64_field(fields["header"], "revision")

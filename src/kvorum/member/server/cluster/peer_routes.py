@@ -20,36 +20,36 @@ from kvorum.common.h2.server.http import (
     HttpRequest,
     HttpResponse,
     HttpResult,
-    method_not_allowed,
+    method_not_allowed_response,
     text_response,
 )
 from kvorum.common.log import get_logger
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import leasepb
 from kvorum.common.types import LeaseID, MemberID
-from kvorum.member.lease.lessor import NotPrimary
+from kvorum.member.lease.lessor import NotPrimaryError
 from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.mvcc.store import Store
-from kvorum.member.peer.handshake import CLUSTER_ID
-from kvorum.member.server.cluster.lease_forward import INTERNAL_PATH, RENEW_PATH, Leases
+from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
+from kvorum.member.server.cluster.lease_forward import INTERNAL_PATH, RENEW_PATH, LeaseForwarder
 from kvorum.member.server.cluster.members import (
     PROMOTE_PATH,
-    MemberChanges,
+    MembershipManager,
+    format_error_for_peer,
     members_to_json,
-    peer_text,
 )
-from kvorum.member.server.cluster.peer_hashes import HASH_PATH, HashRoute
-from kvorum.member.server.cluster.versions import versions_document
-from kvorum.member.server.consensus.awaited import RequestFailed, until_fresh
-from kvorum.member.server.consensus.reads import LinearizableReads
+from kvorum.member.server.cluster.peer_hashes import HASH_PATH, HashKVHandler
+from kvorum.member.server.cluster.versions import encode_version_response
+from kvorum.member.server.consensus.awaited import RequestFailedError, wait_for_read_index
+from kvorum.member.server.consensus.reads import LinearizableReadQueue
 
-MAX_LEASE_REQUEST: Final = 64 * 1024
+MAX_LEASE_REQUEST_BYTES: Final = 64 * 1024
 """Maximum size of a request about a lease, in bytes."""
 
-_JSON: Final = ("Content-Type", "application/json")
-_DECIMAL: Final = re.compile(r"\d{1,20}", re.ASCII)
-_NOT_CAUGHT_UP: Final = "waiting for node to catch up its applied index has timed out"
-_NO_LEASE: Final = "lease not found"
+_JSON_HEADER: Final = ("Content-Type", "application/json")
+_DECIMAL_ID_PATTERN: Final = re.compile(r"\d{1,20}", re.ASCII)
+_APPLY_TIMEOUT_TEXT: Final = "waiting for node to catch up its applied index has timed out"
+_LEASE_NOT_FOUND_TEXT: Final = "lease not found"
 
 lg = get_logger()
 
@@ -62,147 +62,158 @@ class PeerRoutes:
 
     cluster: RaftCluster
     store: Store
-    members: MemberChanges
-    leases: Leases
-    reads: LinearizableReads
+    members: MembershipManager
+    leases: LeaseForwarder
+    reads: LinearizableReadQueue
     storage_version: Callable[[], str]
     check_root: Callable[[str], None]
 
     def __post_init__(self) -> None:
         # This header shows the requesting member that it has reached its own cluster.
-        self._identity: Headers = [(CLUSTER_ID, f"{self.cluster.id:x}")]
+        self._cluster_id_headers: Headers = [(CLUSTER_ID_HEADER, f"{self.cluster.id:x}")]
 
-    def by_path(self) -> dict[str, HttpHandler]:
+    def get_handlers_by_path(self) -> dict[str, HttpHandler]:
         """Return the handlers. A path that ends with a slash also matches all paths below it."""
         return {
-            "/members": partial(_only, "GET", self._list),
-            PROMOTE_PATH: partial(_only, "POST", self._promote),
-            RENEW_PATH: partial(self._about_lease, pb.LeaseKeepAliveRequest, self._renew),
-            INTERNAL_PATH: partial(
-                self._about_lease, leasepb.LeaseInternalRequest, self._time_to_live
+            "/members": partial(_require_http_method, "GET", self._handle_member_list),
+            PROMOTE_PATH: partial(_require_http_method, "POST", self._handle_promote),
+            RENEW_PATH: partial(
+                self._handle_lease_request, pb.LeaseKeepAliveRequest, self._handle_lease_renew
             ),
-            "/version": partial(_only, "GET", self._versions),
-            "/downgrade/enabled": partial(_only, "GET", self._downgrade_enabled),
-            HASH_PATH: partial(_only, "GET", HashRoute(self.cluster, self.store).handle),
+            INTERNAL_PATH: partial(
+                self._handle_lease_request, leasepb.LeaseInternalRequest, self._handle_lease_ttl
+            ),
+            "/version": partial(_require_http_method, "GET", self._handle_version),
+            "/downgrade/enabled": partial(
+                _require_http_method, "GET", self._handle_downgrade_enabled
+            ),
+            HASH_PATH: partial(
+                _require_http_method, "GET", HashKVHandler(self.cluster, self.store).handle
+            ),
         }
 
-    def _refusal(self, status: int, text: str) -> HttpResponse:
+    def _make_error_response(self, status: int, text: str) -> HttpResponse:
         response = text_response(status, text)
-        response.headers.extend(self._identity)
+        response.headers.extend(self._cluster_id_headers)
         return response
 
     # Members
 
-    def _list(self, request: HttpRequest) -> HttpResponse:
+    def _handle_member_list(self, request: HttpRequest) -> HttpResponse:
         del request
         # From memory, without a quorum, because a joining member queries several members, and uses
         # the first response.
-        return self._members(self.cluster.sorted())
+        return self._make_members_response(self.cluster.sorted_members())
 
-    def _members(self, members: Sequence[ClusterMember]) -> HttpResponse:
-        return HttpResponse(200, members_to_json(members), [_JSON, *self._identity])
+    def _make_members_response(self, members: Sequence[ClusterMember]) -> HttpResponse:
+        return HttpResponse(
+            200, members_to_json(members), [_JSON_HEADER, *self._cluster_id_headers]
+        )
 
-    async def _promote(self, request: HttpRequest) -> HttpResponse:
+    async def _handle_promote(self, request: HttpRequest) -> HttpResponse:
         text = unquote(request.path).removeprefix(PROMOTE_PATH)
         # In this path, etcd writes ids as decimal numbers. Everywhere else it uses hex.
-        if not _DECIMAL.fullmatch(text) or int(text) >= 1 << 64:
-            return self._refusal(404, f"member {text} not found in cluster")
+        if not _DECIMAL_ID_PATTERN.fullmatch(text) or int(text) >= 1 << 64:
+            return self._make_error_response(404, f"member {text} not found in cluster")
         member = MemberID(int(text))
         try:
             token = request.header("authorization")
             # The token belongs to the client whose request was forwarded by another member.
             self.check_root(token)
-            return self._members(await self.members.promote(member, token=token))
-        except (EtcdError, RequestFailed) as error:
+            return self._make_members_response(await self.members.promote(member, token=token))
+        except (EtcdError, RequestFailedError) as error:
             lg.warn("failed to promote a member", member_id=f"{member:x}", error=str(error))
-            return self._promote_refusal(error)
+            return self._make_promote_error_response(error)
 
-    def _promote_refusal(self, error: Exception) -> HttpResponse:
+    def _make_promote_error_response(self, error: Exception) -> HttpResponse:
         if isinstance(error, errors.MemberNotFound):
-            return self._refusal(404, peer_text(error))
+            return self._make_error_response(404, format_error_for_peer(error))
         if isinstance(error, errors.MemberNotLearner | errors.LearnerNotReady):
-            return self._refusal(412, peer_text(error))
+            return self._make_error_response(412, format_error_for_peer(error))
         # etcd does not reveal the reason of any other error. It is in this member's log.
         body = b'{"message":"Internal Server Error"}'
-        return HttpResponse(500, body, [_JSON, *self._identity])
+        return HttpResponse(500, body, [_JSON_HEADER, *self._cluster_id_headers])
 
     # Leases, for members that are not the leader
 
-    async def _about_lease(
-        self, kind: Any, handle: Callable[[Any], Awaitable[HttpResponse]], request: HttpRequest
+    async def _handle_lease_request(
+        self,
+        message_type: Any,
+        handle: Callable[[Any], Awaitable[HttpResponse]],
+        request: HttpRequest,
     ) -> HttpResponse:
         if request.method != "POST":
             return text_response(405, "Method Not Allowed")
         # A valid request is only a few bytes long. etcd accepted any length here until 3.7.1.
-        if len(request.body) > MAX_LEASE_REQUEST:
+        if len(request.body) > MAX_LEASE_REQUEST_BYTES:
             return text_response(413, "request body too large")
         try:
-            message = kind.FromString(request.body)
+            message = message_type.FromString(request.body)
         except DecodeError:
             return text_response(400, "error unmarshalling request")
         try:
             # The lease may be granted by a committed entry that has not been applied yet.
-            await self.leases.catch_up.until_done()
+            await self.leases.apply_waiter.wait_until_caught_up()
         except errors.TimeoutWaitAppliedIndex:
-            # The requesting member tries again, see `to_leader.TryAgain`.
-            return text_response(408, _NOT_CAUGHT_UP)
+            # The requesting member tries again, see `to_leader.RetryableForwardError`.
+            return text_response(408, _APPLY_TIMEOUT_TEXT)
         return await handle(message)
 
-    async def _renew(self, request: pb.LeaseKeepAliveRequest) -> HttpResponse:
-        await failpoint.passed("beforeServeHTTPLeaseRenew")
+    async def _handle_lease_renew(self, request: pb.LeaseKeepAliveRequest) -> HttpResponse:
+        await failpoint.hit_async("beforeServeHTTPLeaseRenew")
         try:
-            ttl = await self.leases.renew_here(LeaseID(request.ID))
-        except (NotPrimary, RequestFailed, EtcdError) as error:
+            ttl = await self.leases.renew_as_leader(LeaseID(request.ID))
+        except (NotPrimaryError, RequestFailedError, EtcdError) as error:
             # For example, this member may no longer be the leader. The requesting member then looks
             # for the new leader.
             return text_response(400, str(error))
         if not ttl:
-            return text_response(404, _NO_LEASE)
-        return _protobuf(pb.LeaseKeepAliveResponse(ID=request.ID, TTL=ttl))
+            return text_response(404, _LEASE_NOT_FOUND_TEXT)
+        return _make_protobuf_response(pb.LeaseKeepAliveResponse(ID=request.ID, TTL=ttl))
 
-    async def _time_to_live(self, request: leasepb.LeaseInternalRequest) -> HttpResponse:
-        await failpoint.passed("beforeLookupWhenForwardLeaseTimeToLive")
-        wanted = request.LeaseTimeToLiveRequest
+    async def _handle_lease_ttl(self, request: leasepb.LeaseInternalRequest) -> HttpResponse:
+        await failpoint.hit_async("beforeLookupWhenForwardLeaseTimeToLive")
+        ttl_request = request.LeaseTimeToLiveRequest
         try:
-            found = self.leases.look_up(LeaseID(wanted.ID))
+            ttl_response = self.leases.get_local_ttl(LeaseID(ttl_request.ID))
         except errors.LeaderChanged:
-            return text_response(500, str(NotPrimary()))
-        if not found.grantedTTL:
-            return text_response(404, _NO_LEASE)
-        if wanted.keys:
-            await self.leases.add_keys(found)
+            return text_response(500, str(NotPrimaryError()))
+        if not ttl_response.grantedTTL:
+            return text_response(404, _LEASE_NOT_FOUND_TEXT)
+        if ttl_request.keys:
+            await self.leases.add_attached_keys(ttl_response)
         # An etcd member crashes if a response has no header, not even an empty one.
-        found.header.SetInParent()
+        ttl_response.header.SetInParent()
         response = leasepb.LeaseInternalResponse()
-        response.LeaseTimeToLiveResponse.CopyFrom(found)
-        return _protobuf(response)
+        response.LeaseTimeToLiveResponse.CopyFrom(ttl_response)
+        return _make_protobuf_response(response)
 
     # Versions
 
-    def _versions(self, request: HttpRequest) -> HttpResponse:
+    def _handle_version(self, request: HttpRequest) -> HttpResponse:
         del request
         # From this response, the leader determines the lowest release among the members
         # (`versions`).
-        body = versions_document(self.cluster.version, self.storage_version())
-        return HttpResponse(200, body, [_JSON])
+        body = encode_version_response(self.cluster.version, self.storage_version())
+        return HttpResponse(200, body, [_JSON_HEADER])
 
-    async def _downgrade_enabled(self, request: HttpRequest) -> HttpResponse:
+    async def _handle_downgrade_enabled(self, request: HttpRequest) -> HttpResponse:
         del request
         try:
             # A starting member uses this response to decide whether it may join, so it must be up
             # to date.
-            await until_fresh(self.reads)
-        except (EtcdError, RequestFailed) as error:
-            return self._refusal(500, f"failed linearized read: {error}")
+            await wait_for_read_index(self.reads)
+        except (EtcdError, RequestFailedError) as error:
+            return self._make_error_response(500, f"failed linearized read: {error}")
         body = b"true" if self.cluster.downgrade_target else b"false"
-        return HttpResponse(200, body, [("Content-Type", "text/plain"), *self._identity])
+        return HttpResponse(200, body, [("Content-Type", "text/plain"), *self._cluster_id_headers])
 
 
-def _only(method: str, handler: HttpHandler, request: HttpRequest) -> HttpResult:
+def _require_http_method(method: str, handler: HttpHandler, request: HttpRequest) -> HttpResult:
     """Call ``handler`` if the request has the given HTTP method. Otherwise, return status 405."""
-    return handler(request) if request.method == method else method_not_allowed(method)
+    return handler(request) if request.method == method else method_not_allowed_response(method)
 
 
-def _protobuf(message: Any) -> HttpResponse:
+def _make_protobuf_response(message: Any) -> HttpResponse:
     headers = [("Content-Type", "application/protobuf")]
     return HttpResponse(200, message.SerializeToString(), headers)

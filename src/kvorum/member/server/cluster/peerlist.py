@@ -7,72 +7,72 @@ from collections.abc import Callable, Iterable
 from kvorum.common.log import get_logger
 from kvorum.common.types import MemberID
 from kvorum.member.membership import ClusterMember, RaftCluster
-from kvorum.member.membership.changes import MemberChange
+from kvorum.member.membership.changes import MemberChangeResult
 from kvorum.member.peer.interface import Transport
-from kvorum.member.server.consensus.applied import Applied
+from kvorum.member.server.consensus.applied import AppliedBatch
 
 lg = get_logger()
 
 
-class PeerList:
+class TransportPeerUpdater:
     """Notifies the transport of every change to the member list. It is a subscriber of applied
     batches."""
 
     def __init__(self, cluster: RaftCluster, transport: Transport) -> None:
-        self._known: set[MemberID] = set()
+        self._peers: set[MemberID] = set()
         self._cluster = cluster
         self._transport = transport
 
-    def meet(self, members: Iterable[ClusterMember]) -> None:
+    def add_peers(self, members: Iterable[ClusterMember]) -> None:
         """Connect to these members, except to this one itself."""
         for member in members:
             if member.id != self._cluster.local:
-                self._add(member.id, member.peer_urls)
+                self._add_peer(member.id, member.peer_urls)
 
-    def applied(self, batch: Applied) -> None:
-        for change in batch.members:
-            self.changed(change)
+    def on_applied(self, batch: AppliedBatch) -> None:
+        for change in batch.member_changes:
+            self.on_member_change(change)
 
-    def changed(self, change: MemberChange) -> None:
+    def on_member_change(self, change: MemberChangeResult) -> None:
         """Handle a member that was added, removed, promoted or updated."""
         if change.member == self._cluster.local:
             return
         if change.kind == "add":
-            self._add(change.member, change.urls)
+            self._add_peer(change.member, change.urls)
         elif change.kind == "update":
-            _give_urls(self._transport.update_peer, change.member, change.urls)
+            _try_set_peer_urls(self._transport.update_peer, change.member, change.urls)
         elif change.kind == "remove":
-            self._remove(change.member)
+            self._remove_peer(change.member)
 
-    def restore(self) -> None:
+    def reload_state(self) -> None:
         """Update the connections after a leader's snapshot has replaced the member list."""
         # Members may have been removed by entries that this member has skipped.
-        for member in tuple(self._known):
+        for member in tuple(self._peers):
             if member not in self._cluster.members:
-                self._remove(member)
-        for other in self._cluster.others():
-            self._add(other.id, other.peer_urls)
+                self._remove_peer(member)
+        for other in self._cluster.remote_members():
+            self._add_peer(other.id, other.peer_urls)
             # Adding a member that is already known does not change its URLs.
-            _give_urls(self._transport.update_peer, other.id, other.peer_urls)
+            _try_set_peer_urls(self._transport.update_peer, other.id, other.peer_urls)
 
-    def _remove(self, member: MemberID) -> None:
-        self._known.discard(member)
+    def _remove_peer(self, member: MemberID) -> None:
+        self._peers.discard(member)
         self._transport.remove_peer(member)
 
-    def _add(self, member: MemberID, urls: tuple[str, ...]) -> None:
+    def _add_peer(self, member: MemberID, urls: tuple[str, ...]) -> None:
         # Add the member even if its URLs are invalid, because an update may correct them.
-        self._known.add(member)
-        _give_urls(self._transport.add_peer, member, urls)
+        self._peers.add(member)
+        _try_set_peer_urls(self._transport.add_peer, member, urls)
 
 
-def _give_urls(
-    take: Callable[[MemberID, tuple[str, ...]], None], member: MemberID, urls: tuple[str, ...]
+def _try_set_peer_urls(
+    set_urls: Callable[[MemberID, tuple[str, ...]], None], member: MemberID, urls: tuple[str, ...]
 ) -> None:
     """Pass the peer URLs of a member to the transport, and log an error if they cannot be used.
     Kvorum refuses such URLs, but an etcd member may have accepted them into the log. This member
     continues without the connection until they are changed."""
     try:
-        take(member, urls)
+        set_urls(member, urls)
     except ValueError as error:
         lg.error(
             "cannot connect to a member because of its peer URLs",

@@ -11,7 +11,12 @@ from collections.abc import Iterable
 from typing import Final
 
 from kvorum.common.types import Term
-from kvorum.member.membership.version import LOWEST, OWN, Version, parse_version
+from kvorum.member.membership.version import (
+    MAX_SUPPORTED_VERSION,
+    MIN_SUPPORTED_VERSION,
+    Version,
+    parse_version,
+)
 from kvorum.member.raft.types import Entry, EntryType
 from kvorum.member.server.apply.meta import (
     MetaBackend,
@@ -22,37 +27,41 @@ from kvorum.member.server.apply.meta import (
 from kvorum.member.server.apply.v2request import is_v2_request
 from kvorum.member.server.consensus.request import decode_request
 
-FIRST_NAMED: Final = Version(3, 6)
+FIRST_STORED_VERSION: Final = Version(3, 6)
 """The first version that is stored in the database."""
-OLDEST: Final = FIRST_NAMED.below()
+MIN_STORAGE_VERSION: Final = FIRST_STORED_VERSION.previous_minor()
 """The oldest version to or from which a database can be migrated."""
 
-_TEST: Final = "downgrade_version_test"
-_NO_PLAN: Final = "cannot create migration plan"
+_DOWNGRADE_TEST_KIND: Final = "downgrade_version_test"
+_NO_PLAN_TEXT: Final = "cannot create migration plan"
 
 
-class CannotMigrate(Exception):
+class StorageMigrationError(Exception):
     """Raised when the database must keep its version. The message contains the reason."""
 
 
-def storage_version(backend: MetaBackend, term: Term) -> Version | None:
+def detect_storage_version(backend: MetaBackend, term: Term) -> Version | None:
     """Return the version of a database, or None if it is unknown. ``term`` is that of the last
     applied entry. Versions before 3.5 do not record it, so a database with a term but without a
     version belongs to 3.5."""
-    named = parse_version(read_storage_version(backend))
-    if named is not None:
-        return named
+    stored = parse_version(read_storage_version(backend))
+    if stored is not None:
+        return stored
     # For example, the database of etcd 3.4 has neither.
-    return OLDEST if term else None
+    return MIN_STORAGE_VERSION if term else None
 
 
-def wanted_version(cluster: Version | None) -> Version | None:
+def get_target_storage_version(cluster_version: Version | None) -> Version | None:
     """Return the storage version for a cluster version. Return None while the cluster has no
-    version, or only `LOWEST`, which it has until all members have reported their releases."""
-    return None if cluster is None or cluster == LOWEST else cluster
+    version, or only `MIN_SUPPORTED_VERSION`, which it has until all members have reported their releases."""
+    return (
+        None
+        if cluster_version is None or cluster_version == MIN_SUPPORTED_VERSION
+        else cluster_version
+    )
 
 
-def migrate(
+def migrate_storage_schema(
     backend: MetaBackend, current: Version | None, target: Version, log: Iterable[Entry]
 ) -> list[Version]:
     """Migrate the database from one version to another, one minor version at a time. Return the
@@ -66,47 +75,53 @@ def migrate(
             the log.
     """
     if current is None:
-        raise CannotMigrate("cannot detect storage schema version: missing term information")
+        raise StorageMigrationError(
+            "cannot detect storage schema version: missing term information"
+        )
     if current.major != target.major:
-        raise CannotMigrate(f"{_NO_PLAN}: changing major storage version is not supported")
+        raise StorageMigrationError(
+            f"{_NO_PLAN_TEXT}: changing major storage version is not supported"
+        )
     # A later release may have changed more than the version, in ways that are unknown here.
     for version in (current, target):
-        if not OLDEST <= version <= OWN:
-            raise CannotMigrate(f'{_NO_PLAN}: version "{version}" is not supported')
+        if not MIN_STORAGE_VERSION <= version <= MAX_SUPPORTED_VERSION:
+            raise StorageMigrationError(f'{_NO_PLAN_TEXT}: version "{version}" is not supported')
     # A newer release can read everything that an older one has written.
     if target < current:
-        _check_log(log, target)
-    up = 1 if target > current else -1
-    minors = range(current.minor + up, target.minor + up, up)
+        _check_log_readable_by_version(log, target)
+    direction = 1 if target > current else -1
+    minors = range(current.minor + direction, target.minor + direction, direction)
     steps = [Version(current.major, minor) for minor in minors]
     assert (steps[-1] if steps else current) == target, (steps, current, target)
     for step in steps:
         # etcd 3.5 does not know the field, so it would not remove it.
-        if step < FIRST_NAMED:
+        if step < FIRST_STORED_VERSION:
             delete_storage_version(backend)
         else:
             write_storage_version(backend, str(step))
     return steps
 
 
-def _check_log(log: Iterable[Entry], target: Version) -> None:
+def _check_log_readable_by_version(log: Iterable[Entry], target: Version) -> None:
     """Raise CannotMigrate if the log has an entry that ``target`` cannot read."""
-    needed = max((_needs(entry) for entry in log), default=OLDEST)
-    if target < needed:
-        raise CannotMigrate(
+    required = max(
+        (_get_min_version_for_entry(entry) for entry in log), default=MIN_STORAGE_VERSION
+    )
+    if target < required:
+        raise StorageMigrationError(
             "cannot downgrade storage, WAL contains newer entries, as the target version"
-            f" ({target}) is lower than the version ({needed}) detected from WAL logs"
+            f" ({target}) is lower than the version ({required}) detected from WAL logs"
         )
 
 
-def _needs(entry: Entry) -> Version:
+def _get_min_version_for_entry(entry: Entry) -> Version:
     """Return the oldest version that can read an entry. 3.5 can read all requests except one:
     etcd's DowngradeVersionTest, which exists to test this check, and contains the version that it
     needs."""
     if entry.type is not EntryType.NORMAL or not entry.data or is_v2_request(entry.data):
-        return OLDEST
+        return MIN_STORAGE_VERSION
     _, kind, request, _ = decode_request(entry.data)
-    if kind != _TEST:
-        return OLDEST
+    if kind != _DOWNGRADE_TEST_KIND:
+        return MIN_STORAGE_VERSION
     # The kind of the request itself is unknown before 3.6.
-    return max(FIRST_NAMED, parse_version(request.ver) or FIRST_NAMED)
+    return max(FIRST_STORED_VERSION, parse_version(request.ver) or FIRST_STORED_VERSION)

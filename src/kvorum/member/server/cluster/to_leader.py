@@ -14,68 +14,68 @@ from typing import Any, Final, TypeVar
 
 from kvorum.common import errors
 from kvorum.common.types import MemberID
-from kvorum.member.lease.lessor import NotPrimary
+from kvorum.member.lease.lessor import NotPrimaryError
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.server.cluster.leadership import Leadership
-from kvorum.member.server.places import Places
+from kvorum.member.server.cluster.leadership import LeaderTracker
+from kvorum.member.server.places import JobLimiter
 
-PAUSE: Final = 0.05
+RETRY_INTERVAL_SECONDS: Final = 0.05
 """Seconds between two rounds of attempts at the leader's URLs, as in etcd."""
 
-AT_A_TIME: Final = 32
+MAX_CONCURRENT_REQUESTS: Final = 32
 """Number of client requests that are sent to the leader at the same time. This member's own
 requests also need some of the connections."""
-MAX_WAITING: Final = 10_000
-"""Number of requests that may wait to be sent. `Places` explains how clients share them."""
+MAX_QUEUED_REQUESTS: Final = 10_000
+"""Number of requests that may wait to be sent. `JobLimiter` explains how clients share them."""
 
 T = TypeVar("T")
 
 
-class TryAgain(Exception):
+class RetryableForwardError(Exception):
     """Raised when an attempt has failed, but the next one may succeed."""
 
 
-class LedHere(Exception):
+class LocalMemberIsLeaderError(Exception):
     """Raised when this member is the leader, and must serve the request itself."""
 
 
-Attempt = Callable[[str], Awaitable[T]]
+ForwardAttempt = Callable[[str], Awaitable[T]]
 """Sends one request to a URL of the leader. It does not have to implement a timeout. If it raises
 OSError or TryAgain, there will be another attempt. Any other exception is the leader's response,
 and is passed to the caller."""
 
 
 @dataclass(eq=False, repr=False)
-class ToLeader:
+class LeaderForwarder:
     """Finds the leader and sends it requests. ``timeout`` is in seconds, and covers all attempts of
     a request."""
 
     http: HttpClient
-    leadership: Leadership
+    leadership: LeaderTracker
     timeout: float
     loop: asyncio.AbstractEventLoop
 
     def __post_init__(self) -> None:
-        self._places = Places(AT_A_TIME, MAX_WAITING)
+        self._limiter = JobLimiter(MAX_CONCURRENT_REQUESTS, MAX_QUEUED_REQUESTS)
         # Attempts that have no response yet, with the member to which they were sent.
-        self._under_way: dict[asyncio.Future[Any], MemberID] = {}
+        self._in_flight: dict[asyncio.Future[Any], MemberID] = {}
 
-    def leader_changed(self) -> None:
+    def on_leader_changed(self) -> None:
         """Abandon the requests to the previous leader, and send them to the next one. The previous
         leader may be cut off and never respond."""
         # A copy, because a cancelled attempt removes itself.
-        for attempt, asked in list(self._under_way.items()):
-            if self.leadership.raft.leader != asked:
+        for attempt, target in list(self._in_flight.items()):
+            if self.leadership.raft.leader != target:
                 attempt.cancel()
 
-    def deadline(self) -> float:
+    def new_deadline(self) -> float:
         """Return the loop time at which a request that starts now times out."""
         return self.loop.time() + self.timeout
 
-    async def ask(
-        self, here: Callable[[], Awaitable[T]], there: Attempt[T], client: object = None
+    async def serve_or_forward(
+        self, serve: Callable[[], Awaitable[T]], forward: ForwardAttempt[T], client: object = None
     ) -> T:
-        """Serve a request as the leader, or send it to the leader. ``here`` is tried first, and
+        """Serve a request as the leader, or send it to the leader. ``serve`` is tried first, and
         raises NotPrimary or errors.NotLeader if this member does not lead. Return what one of the
         two functions returns, or raise what it raises. ``client`` is the client that made the
         request.
@@ -83,53 +83,55 @@ class ToLeader:
             Raises: errors.NoLeader, errors.Timeout: the leader could not be reached in time.
             errors.RequestTooManyRequests: too many requests from this client are waiting for the
             leader."""
-        deadline = self.deadline()
+        deadline = self.new_deadline()
         while True:
-            with suppress(NotPrimary, errors.NotLeader):
-                return await here()
+            with suppress(NotPrimaryError, errors.NotLeader):
+                return await serve()
             try:
-                async with self._places.one_for(client, deadline):
-                    return await self._ask(there, deadline)
-            except LedHere:
+                async with self._limiter.acquire_slot(client, deadline):
+                    return await self._forward_with_retries(forward, deadline)
+            except LocalMemberIsLeaderError:
                 # This member has just been elected. It is ready once it has applied all entries of
                 # earlier terms.
                 if self.loop.time() >= deadline:
                     raise errors.Timeout from None
-                await asyncio.sleep(PAUSE)
+                await asyncio.sleep(RETRY_INTERVAL_SECONDS)
             except errors.Timeout:
-                await self.leadership.leader(deadline)  # raises NoLeader if that is the cause
+                await self.leadership.wait_for_leader(
+                    deadline
+                )  # raises NoLeader if that is the cause
                 raise
 
-    async def _ask(self, attempt: Attempt[T], deadline: float) -> T:
+    async def _forward_with_retries(self, attempt: ForwardAttempt[T], deadline: float) -> T:
         while True:
-            leader = await self.leadership.leader(deadline)
+            leader = await self.leadership.wait_for_leader(deadline)
             # The leader may have changed while the request waited for its place.
             if leader.id == self.leadership.cluster.local:
-                raise LedHere
+                raise LocalMemberIsLeaderError
             for url in leader.peer_urls:
                 if self.loop.time() >= deadline:
                     raise errors.Timeout
                 # Each attempt may use all the remaining time, unless the leader changes.
                 try:
                     async with asyncio.timeout_at(deadline):
-                        return await self._try(attempt(url), leader.id)
-                except (OSError, TryAgain):
+                        return await self._run_cancelable_attempt(attempt(url), leader.id)
+                except (OSError, RetryableForwardError):
                     # Another URL may reach the same member through a network that works.
                     continue
-            await asyncio.sleep(PAUSE)
+            await asyncio.sleep(RETRY_INTERVAL_SECONDS)
 
-    async def _try(self, work: Awaitable[T], asked: MemberID) -> T:
-        """Run one attempt in a separate task, so that `leader_changed` can cancel it without
+    async def _run_cancelable_attempt(self, request: Awaitable[T], target: MemberID) -> T:
+        """Run one attempt in a separate task, so that `on_leader_changed` can cancel it without
         cancelling the caller."""
-        attempt = asyncio.ensure_future(work)
-        self._under_way[attempt] = asked
+        attempt = asyncio.ensure_future(request)
+        self._in_flight[attempt] = target
         try:
             # Unlike awaiting the task itself, this does not raise an exception if only the attempt
             # was cancelled.
             await asyncio.wait((attempt,))
         finally:
-            del self._under_way[attempt]
+            del self._in_flight[attempt]
             attempt.cancel()
         if attempt.cancelled():
-            raise TryAgain("the leader has changed")
+            raise RetryableForwardError("the leader has changed")
         return attempt.result()

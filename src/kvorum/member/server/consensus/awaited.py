@@ -10,16 +10,16 @@ from typing import Any
 from kvorum.common.errors import EtcdError
 from kvorum.common.types import ANONYMOUS, Principal
 from kvorum.member.server.consensus.proposer import Caller, Proposer
-from kvorum.member.server.consensus.reads import LinearizableReads
+from kvorum.member.server.consensus.reads import LinearizableReadQueue
 
 
-class RequestFailed(Exception):
+class RequestFailedError(Exception):
     """Raised when a request fails with an error that is not one of etcd's."""
 
 
-class Awaited:
-    """A caller whose response can be awaited once, as in `agreed`. If the request fails, awaiting
-    it raises `EtcdError` or `RequestFailed`."""
+class AwaitableCaller:
+    """A caller whose response can be awaited once, as in `propose_and_wait`. If the request fails, awaiting
+    it raises `EtcdError` or `RequestFailedError`."""
 
     def __init__(self, principal: Principal = ANONYMOUS) -> None:
         self.principal = principal
@@ -39,33 +39,35 @@ class Awaited:
         if not self._future.done():
             # Like clients, callers receive a code and a message. The messages of etcd's errors are
             # unique.
-            known = EtcdError.by_message.get(message)
-            self._future.set_exception(RequestFailed(message) if known is None else known())
+            error_type = EtcdError.by_message.get(message)
+            self._future.set_exception(
+                RequestFailedError(message) if error_type is None else error_type()
+            )
 
     def __await__(self) -> Generator[Any, None, bytes]:
         return self._future.__await__()
 
 
-async def agreed(proposer: Proposer, kind: str, request: Any) -> bytes:
+async def propose_and_wait(proposer: Proposer, kind: str, request: Any) -> bytes:
     """Propose a request, and return the body of its response once it has been applied. Raises
     EtcdError or RequestFailed."""
-    answer = Awaited()
-    proposer.propose(kind, request, answer)
-    return await answer
+    caller = AwaitableCaller()
+    proposer.propose(kind, request, caller)
+    return await caller
 
 
-async def until_fresh(reads: LinearizableReads) -> None:
+async def wait_for_read_index(reads: LinearizableReadQueue) -> None:
     """Return once this member has applied everything that the cluster had committed at the time of
     the call. This is a linearizable read without a request.
 
     Raises:
         EtcdError: there was no leader in time, or the member is stopping.
     """
-    answer = Awaited()
-    reads.read(_just_reply, None, answer)
-    await answer
+    caller = AwaitableCaller()
+    reads.read(_send_empty_response, None, caller)
+    await caller
 
 
-def _just_reply(request: object, caller: Caller) -> None:
+def _send_empty_response(request: object, caller: Caller) -> None:
     del request
     caller.reply(b"")

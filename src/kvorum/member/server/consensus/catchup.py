@@ -7,39 +7,39 @@ from typing import Final
 
 from kvorum.common import errors
 from kvorum.common.types import Index
-from kvorum.member.server.consensus.applied import Applied, Feed
+from kvorum.member.server.consensus.applied import AppliedBatch, AppliedBatchFeed
 from kvorum.member.server.consensus.raftnode import LogApplier, RaftNode
 
-PATIENCE: Final = 1.0
+APPLY_TIMEOUT_SECONDS: Final = 1.0
 """Maximum time to wait, in seconds, as in etcd."""
 
 
-class CatchUp:
-    """Waits until entries are applied. First call `is_done`, which is cheap, and await `until_done`
+class ApplyWaiter:
+    """Waits until entries are applied. First call `is_caught_up`, which is cheap, and await `wait_until_caught_up`
     only if it returns false. Applied batches are followed only while a coroutine is waiting."""
 
-    def __init__(self, raft: RaftNode, applier: LogApplier, feed: Feed) -> None:
+    def __init__(self, raft: RaftNode, applier: LogApplier, feed: AppliedBatchFeed) -> None:
         self._feed = feed
         self._raft = raft
         self._applier = applier
         self._waiters: list[tuple[Index, asyncio.Event]] = []
 
-    def is_done(self) -> bool:
+    def is_caught_up(self) -> bool:
         """Whether all entries known to be committed have been applied."""
         return self._applier.index >= self._raft.committed
 
-    async def until_done(self) -> None:
+    async def wait_until_caught_up(self) -> None:
         """Return once all entries that were known to be committed at the time of the call have been
         applied.
 
         Raises:
-            errors.TimeoutWaitAppliedIndex: it took more than `PATIENCE` seconds.
+            errors.TimeoutWaitAppliedIndex: it took more than `APPLY_TIMEOUT_SECONDS` seconds.
         """
-        await self.until(self._raft.committed)
+        await self.wait_for_index(self._raft.committed)
 
-    async def until(self, index: Index) -> None:
+    async def wait_for_index(self, index: Index) -> None:
         """Return once the entry at an index has been applied. Raises the same error as
-        `until_done`."""
+        `wait_until_caught_up`."""
         if self._applier.index >= index:
             return
         waiter = (index, asyncio.Event())
@@ -51,7 +51,7 @@ class CatchUp:
         # A member with a slow backend may be far behind. In that case its client should try another
         # member.
         try:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(APPLY_TIMEOUT_SECONDS):
                 await waiter[1].wait()
         except TimeoutError:
             raise errors.TimeoutWaitAppliedIndex from None
@@ -60,14 +60,14 @@ class CatchUp:
             if not self._waiters:
                 self._feed.unsubscribe(self)
 
-    def applied(self, batch: Applied) -> None:
+    def on_applied(self, batch: AppliedBatch) -> None:
         """Wake the coroutines whose entry has now been applied."""
         del batch
-        self.restore()
+        self.reload_state()
 
-    def restore(self) -> None:
+    def reload_state(self) -> None:
         """Wake the coroutines whose entry has now been applied."""
         index = self._applier.index
-        for wanted, done in self._waiters:
-            if wanted <= index:
-                done.set()
+        for target, event in self._waiters:
+            if target <= index:
+                event.set()

@@ -13,24 +13,24 @@ from typing import Final
 
 from kvorum.common.log import get_logger
 from kvorum.common.types import MemberID
-from kvorum.member.raft.errors import ProposalDropped, StepPeerNotFound
+from kvorum.member.raft.errors import ProposalDroppedError, StepPeerNotFoundError
 from kvorum.member.raft.rawnode import RawNode
 from kvorum.member.raft.types import NONE, Entry, EntryType, Message, MsgType, StateType
-from kvorum.member.server.consensus.message_filter import Examine, MessageFilter
+from kvorum.member.server.consensus.message_filter import EntryValidator, MessageFilter
 from kvorum.member.server.consensus.proposer import Proposer
 
-MAX_MESSAGES: Final = 16_384
+MAX_QUEUED_MESSAGES: Final = 16_384
 """Number of messages that may wait for the next turn. Further ones are dropped, as on a network,
 and Raft resends what it needs. Another member has at most 512 appends in flight to this one."""
 
-MAX_FOREIGN: Final = 100_000
+MAX_FORWARDED_PROPOSALS: Final = 100_000
 """Number of forwarded proposals that may wait. Further ones are dropped, and time out at the
 members that forwarded them."""
 
 MAX_CONF_CHANGES: Final = 1_000
 """Number of proposed membership changes that may wait for each other."""
 
-_REPLICATION: Final = frozenset(
+_REPLICATION_TYPES: Final = frozenset(
     (MsgType.HEARTBEAT, MsgType.HEARTBEAT_RESP, MsgType.APP, MsgType.APP_RESP)
 )
 """The messages that show that a leader and its follower work together."""
@@ -38,12 +38,12 @@ _REPLICATION: Final = frozenset(
 lg = get_logger(__name__)
 
 
-class Intake:
+class Inbox:
     """Feeds one Raft state machine.
 
     ``wake`` is called when the first message of a turn arrives; the owner then calls
-    `step_messages` and `propose`. ``heard`` is called with each valid message. ``reaches`` returns
-    whether there is a connection to a member. ``lost`` counts what was dropped because of the
+    `step_messages` and `flush_proposals`. ``on_message`` is called with each valid message. ``is_connected`` returns
+    whether there is a connection to a member. ``dropped`` counts what was dropped because of the
     limits above.
     """
 
@@ -53,31 +53,31 @@ class Intake:
         proposer: Proposer,
         *,
         wake: Callable[[], None],
-        reaches: Callable[[MemberID], bool],
-        examine: Examine,
+        is_connected: Callable[[MemberID], bool],
+        validate_entry: EntryValidator,
     ) -> None:
-        self.lost = 0
-        self.heard: Callable[[Message], None] = lambda message: None
-        self.filter = MessageFilter(node.raft, examine)
+        self.dropped = 0
+        self.on_message: Callable[[Message], None] = lambda message: None
+        self.filter = MessageFilter(node.raft, validate_entry)
         self._node = node
         self._proposer = proposer
         self._wake = wake
-        self._reaches = reaches
+        self._is_connected = is_connected
         self._messages: list[Message] = []
-        self._foreign: list[Entry] = []
+        self._forwarded: list[Entry] = []
         self._ticks = 0
-        self._heard_at: dict[MemberID, int] = {}
-        self._foreign_ticks = 0
-        self._patience = 2 * node.raft.config.election_tick
+        self._last_contact_tick: dict[MemberID, int] = {}
+        self._forwarded_wait_ticks = 0
+        self._forwarded_timeout_ticks = 2 * node.raft.config.election_tick
         self._conf_changes: list[Entry] = []
-        self._leading = False
+        self._is_leader = False
 
     # Messages
 
     def receive(self, message: Message) -> None:
         """Accept a message from another member."""
-        if len(self._messages) >= MAX_MESSAGES:
-            self.lost += 1
+        if len(self._messages) >= MAX_QUEUED_MESSAGES:
+            self.dropped += 1
             return
         self._messages.append(message)
         if len(self._messages) == 1:
@@ -85,41 +85,45 @@ class Intake:
 
     def step_messages(self) -> None:
         """Pass all collected messages to Raft, except forwarded proposals, which wait for
-        `propose`."""
+        `flush_proposals`."""
         if not self._messages:
             return
         raft = self._node.raft
         messages, self._messages = self._messages, []
-        accept, heard = self.filter.accept, self.heard
+        accept, on_message = self.filter.accept, self.on_message
         for message in messages:
             if not accept(message):
                 continue
-            heard(message)
-            if message.type in _REPLICATION and message.from_ in raft.tracker.progress:
-                self._heard_at[message.from_] = self._ticks
+            on_message(message)
+            if message.type in _REPLICATION_TYPES and message.from_ in raft.tracker.progress:
+                self._last_contact_tick[message.from_] = self._ticks
             # Raft drops proposals while there is no leader. But there may soon be one: this member,
             # or another one to which the proposals can be forwarded.
             if message.type is MsgType.PROP and raft.lead in (raft.id, NONE):
-                self._take_foreign(self.filter.accept_proposed(message))
+                self._enqueue_forwarded_proposals(self.filter.filter_proposed_entries(message))
             else:
                 self.step(message)
 
     @property
-    def last_entry(self) -> tuple[int, int]:
+    def last_term_and_index(self) -> tuple[int, int]:
         """The term and the index of the last entry that the log has accepted."""
-        last = self._node.raft.log.last_id()
+        last = self._node.raft.log.last_entry_id()
         return int(last.term), int(last.index)
 
-    def quiet(self, member: MemberID) -> int:
+    def ticks_since_contact(self, member: MemberID) -> int:
         """Return the number of ticks since a member last acted as this member's leader or follower,
         or -1 if it never has."""
-        return self._ticks - self._heard_at[member] if member in self._heard_at else -1
+        return (
+            self._ticks - self._last_contact_tick[member]
+            if member in self._last_contact_tick
+            else -1
+        )
 
     def step(self, message: Message) -> None:
         """Pass one message to Raft."""
         try:
             self._node.step(message)
-        except (ProposalDropped, StepPeerNotFound) as error:
+        except (ProposalDroppedError, StepPeerNotFoundError) as error:
             # No member can accept the proposal now, so it will time out. Or the message comes from
             # a removed member.
             lg.debug("ignored a message", message_type=message.type.label, error=repr(error))
@@ -130,85 +134,85 @@ class Intake:
         be written, as they would wait in the log itself."""
         self._ticks += 1
         self.filter.tick()
-        if not self._foreign or self._node.raft.state is StateType.LEADER:
-            self._foreign_ticks = 0
+        if not self._forwarded or self._node.raft.state is StateType.LEADER:
+            self._forwarded_wait_ticks = 0
             return
-        self._foreign_ticks += 1
-        if self._foreign_ticks > self._patience:
-            self.lost += len(self._foreign)
-            self._foreign = []
+        self._forwarded_wait_ticks += 1
+        if self._forwarded_wait_ticks > self._forwarded_timeout_ticks:
+            self.dropped += len(self._forwarded)
+            self._forwarded = []
 
-    def _take_foreign(self, entries: Sequence[Entry]) -> None:
+    def _enqueue_forwarded_proposals(self, entries: Sequence[Entry]) -> None:
         for entry in entries:
             if entry.type is not EntryType.NORMAL:
-                self._add_conf_changes([entry])
-            elif len(self._foreign) < MAX_FOREIGN:
-                self._foreign.append(entry)
+                self._enqueue_conf_changes([entry])
+            elif len(self._forwarded) < MAX_FORWARDED_PROPOSALS:
+                self._forwarded.append(entry)
             else:
-                self.lost += 1
+                self.dropped += 1
 
     # Proposals
 
-    def propose(self, *, writing: bool) -> None:
+    def flush_proposals(self, *, writing: bool) -> None:
         """Propose what was collected, if possible now. ``writing`` says whether this member's log
         is being written."""
         raft = self._node.raft
-        leading = raft.state is StateType.LEADER
-        if leading is not self._leading:
-            self._leading = leading
-            if not leading:
+        is_leader = raft.state is StateType.LEADER
+        if is_leader is not self._is_leader:
+            self._is_leader = is_leader
+            if not is_leader:
                 # This comes first, because the code below could forward what only a leader may
                 # propose.
-                self._proposer.demoted()
+                self._proposer.on_leadership_lost()
         # A leader that is handing over would drop proposals, so they wait for the next leader.
         if raft.lead == NONE or raft.lead_transferee:
             return
-        if leading and writing:
+        if is_leader and writing:
             return  # everything that arrives until then shares the next write and sync
-        if not leading and not self._reaches(raft.lead):
+        if not is_leader and not self._is_connected(raft.lead):
             # If a forwarded proposal gets lost, it cannot be sent again, because it might be
             # applied twice. So it waits here for a connection, or for another leader.
             return
         proposer = self._proposer
         # Raft does not need these in order: no client has received a response to any of them yet.
-        own = proposer.take_batch()
-        foreign, self._foreign = self._foreign, []
-        waiting = proposer.conf_changes or self._conf_changes
-        changes = self._take_conf_changes(leading) if waiting else []
-        entries = [*own, *foreign, *changes] if foreign or changes else own
+        local = proposer.take_batch()
+        forwarded, self._forwarded = self._forwarded, []
+        has_conf_changes = proposer.conf_changes or self._conf_changes
+        changes = self._take_conf_changes(is_leader) if has_conf_changes else []
+        entries = [*local, *forwarded, *changes] if forwarded or changes else local
         if not entries:
             return
         try:
             self._node.propose(entries)
-        except ProposalDropped:
+        except ProposalDroppedError:
             # For example, the leader may have just applied its own removal.
-            proposer.put_back(own)
-            self._foreign = foreign
-            self._add_conf_changes(changes)
+            proposer.requeue_entries(local)
+            self._forwarded = forwarded
+            self._enqueue_conf_changes(changes)
         else:
-            if not leading:
-                proposer.forward(own)
+            if not is_leader:
+                proposer.record_forwarded(local)
 
-    def _take_conf_changes(self, leading: bool) -> list[Entry]:
+    def _take_conf_changes(self, is_leader: bool) -> list[Entry]:
         """Return the membership changes that may be proposed now. A leader may propose only one at
         a time: Raft would replace any further change with an empty entry, and that change would be
         rejected."""
         proposer = self._proposer
-        self._add_conf_changes(proposer.conf_changes)
+        self._enqueue_conf_changes(proposer.conf_changes)
         proposer.conf_changes = []
-        wanted = proposer.wanted(self._conf_changes)
+        pending = proposer.filter_pending_entries(self._conf_changes)
         raft = self._node.raft
-        if not leading:
-            now = len(wanted)  # the leader takes them one by one
+        if not is_leader:
+            count = len(pending)  # the leader takes them one by one
         else:
             # The last change in the log must be applied first (see `raft.membership`).
-            now = 1 if raft.pending_conf_index <= raft.log.applied else 0
-        self._conf_changes = wanted[now:]
-        return wanted[:now]
+            count = 1 if raft.pending_conf_index <= raft.log.applied else 0
+        self._conf_changes = pending[count:]
+        return pending[:count]
 
-    def _add_conf_changes(self, changes: Sequence[Entry]) -> None:
-        room = MAX_CONF_CHANGES - len(self._conf_changes)
-        self.lost += max(0, len(changes) - room)
-        self._conf_changes.extend(changes[:room])
-        waiting = len(self._conf_changes)
-        assert waiting <= MAX_CONF_CHANGES, (waiting, MAX_CONF_CHANGES)
+    def _enqueue_conf_changes(self, changes: Sequence[Entry]) -> None:
+        free_slots = MAX_CONF_CHANGES - len(self._conf_changes)
+        self.dropped += max(0, len(changes) - free_slots)
+        self._conf_changes.extend(changes[:free_slots])
+        queued = len(self._conf_changes)
+        assert queued <= MAX_CONF_CHANGES, (queued, MAX_CONF_CHANGES)

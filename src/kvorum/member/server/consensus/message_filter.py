@@ -16,20 +16,23 @@ from typing import Final
 
 from kvorum.common.log import get_logger
 from kvorum.member.raft.core import Raft
-from kvorum.member.raft.plausible import flaw
+from kvorum.member.raft.plausible import validate_message
 from kvorum.member.raft.types import Entry, Message, MsgType, StateType
 from kvorum.member.server.consensus.proposer import Proposal
-from kvorum.member.server.consensus.request import is_storable, readable_by_all
-from kvorum.member.server.errors import CannotApply, LostLog
+from kvorum.member.server.consensus.request import (
+    canonicalize_forwarded_entry,
+    is_auth_name_within_limit,
+)
+from kvorum.member.server.errors import ApplyError, LogLossError
 
-Examine = Callable[[Entry], Proposal | None]
+EntryValidator = Callable[[Entry], Proposal | None]
 """Return the decoded request of an entry, which is then kept with the entry, or None if the entry
 contains no request. Raise CannotApply if the entry cannot be applied."""
 
-MAX_DECODED: Final = 10_000
+MAX_DECODED_ENTRIES: Final = 10_000
 """If the log is ahead of the last applied entry by more entries than this, decoded requests are no
 longer kept with new entries, because they take several times as much memory as encoded ones."""
-HIGHEST_TERM: Final = 1 << 63
+MAX_TERM: Final = 1 << 63
 """Messages with a higher term are rejected. Terms can only grow, so a single message with the
 highest possible term would prevent all further elections."""
 
@@ -37,24 +40,24 @@ lg = get_logger(__name__)
 
 
 class MessageFilter:
-    """Checks messages and the entries in them. ``refused`` counts the dropped messages.
+    """Checks messages and the entries in them. ``rejected`` counts the dropped messages.
 
-    ``late`` is the index of the last entry that may have been committed long before it arrived: it
+    ``last_catch_up_index`` is the index of the last entry that may have been committed long before it arrived: it
     was in the log at the start, or the leader had committed it before sending it.
     """
 
-    def __init__(self, raft: Raft, examine: Examine) -> None:
-        self.refused = 0
-        self.late = raft.log.last_index()
+    def __init__(self, raft: Raft, validate_entry: EntryValidator) -> None:
+        self.rejected = 0
+        self.last_catch_up_index = raft.log.last_index()
         self._raft = raft
-        self._examine = examine
+        self._validate_entry = validate_entry
         # The time after which a follower considers an unresponsive leader dead.
-        self._patience = raft.config.election_tick
+        self._timeout_ticks = raft.config.election_tick
         self._ticks = 0
-        # The tick of the last log line, and the value of `refused` at that time.
-        self._told = (-self._patience, 0)
-        self._heartbeats = _Repeated(self._patience)
-        self._appends = _Repeated(self._patience)
+        # The tick of the last log line, and the value of `rejected` at that time.
+        self._last_warning = (-self._timeout_ticks, 0)
+        self._invalid_heartbeats = _RepetitionDetector(self._timeout_ticks)
+        self._invalid_appends = _RepetitionDetector(self._timeout_ticks)
 
     def tick(self) -> None:
         self._ticks += 1
@@ -67,113 +70,115 @@ class MessageFilter:
                 member must stop, because it could only skip the entry.
             LostLog: this member's log has lost entries that it had acknowledged.
         """
-        why = flaw(self._raft, m)
+        reason = validate_message(self._raft, m)
         kind = m.type
-        if why:
+        if reason:
             # For example: entries 1 to 100 were acknowledged, and the log was truncated to 90. The
             # leader keeps sending heartbeats with commit index 100.
-            if kind is MsgType.HEARTBEAT and self._must_be_true(m):
-                last = self._raft.log.last_index()
-                if m.commit <= last:
+            if kind is MsgType.HEARTBEAT and self._is_invalid_heartbeat_persistent(m):
+                last_index = self._raft.log.last_index()
+                if m.commit <= last_index:
                     return True  # only its term was implausible
-                raise LostLog(
-                    f"the log ends at entry {last}, but the leader has received this member's"
+                raise LogLossError(
+                    f"the log ends at entry {last_index}, but the leader has received this member's"
                     f" acknowledgement of entry {m.commit}"
                 )
-            self._refuse(m, why)
+            self._reject_message(m, reason)
             return False
         if kind is MsgType.HEARTBEAT:
             # This heartbeat is valid, so the leader is not insisting on an impossible index.
-            self._heartbeats.forget()
+            self._invalid_heartbeats.reset()
         elif kind is MsgType.APP and m.entries:
-            return self._accept_entries(m)
+            return self._validate_append_entries(m)
         return True
 
-    def accept_proposed(self, m: Message) -> list[Entry]:
+    def filter_proposed_entries(self, m: Message) -> list[Entry]:
         """Return the entries of a forwarded proposal that may enter the log, encoded so that every
         member can read them."""
         accepted = []
         for entry in m.entries:
             try:
-                proposal = entry.local = self._examine(entry)
-            except CannotApply as error:
-                self._refuse(m, str(error))
+                proposal = entry.local = self._validate_entry(entry)
+            except ApplyError as error:
+                self._reject_message(m, str(error))
                 continue
             if proposal is not None:
-                if not is_storable(proposal.request):
-                    self._refuse(m, "the user or role name is too long for some members")
+                if not is_auth_name_within_limit(proposal.request):
+                    self._reject_message(m, "the user or role name is too long for some members")
                     continue
                 # etcd's members forward requests as their clients sent them.
-                entry.data = readable_by_all(entry.data, proposal.request)
+                entry.data = canonicalize_forwarded_entry(entry.data, proposal.request)
             accepted.append(entry)
         return accepted
 
-    def _must_be_true(self, m: Message) -> bool:
+    def _is_invalid_heartbeat_persistent(self, m: Message) -> bool:
         """Whether a member has sent nothing but heartbeats with an impossible commit index for an
         election timeout. A leader never believes them, because no other member sends heartbeats in
         its term."""
         return (
             self._raft.state is not StateType.LEADER
-            and m.term < HIGHEST_TERM
-            and self._heartbeats.heard((m.from_, 0, 0), self._ticks)
+            and m.term < MAX_TERM
+            and self._invalid_heartbeats.observe((m.from_, 0, 0), self._ticks)
         )
 
-    def _accept_entries(self, m: Message) -> bool:
+    def _validate_append_entries(self, m: Message) -> bool:
         """Check the entries of an append, and keep the decoded requests with them."""
         log = self._raft.log
-        last = log.last_index()
-        decoded = last - log.applied < MAX_DECODED
+        last_index = log.last_index()
+        keep_decoded = last_index - log.applied < MAX_DECODED_ENTRIES
         for entry in m.entries:
             try:
-                request = self._examine(entry)
-            except CannotApply as error:
-                at = (m.from_, m.term, entry.index)
+                request = self._validate_entry(entry)
+            except ApplyError as error:
+                claim = (m.from_, m.term, entry.index)
                 # A leader repeats an append that is not acknowledged. If the same entry keeps
                 # arriving for an election timeout, the leader's log really contains it.
-                if entry.index > last and self._appends.heard(at, self._ticks):
+                if entry.index > last_index and self._invalid_appends.observe(claim, self._ticks):
                     raise
-                self._refuse(m, str(error))
+                self._reject_message(m, str(error))
                 return False
-            if decoded:
+            if keep_decoded:
                 entry.local = request
         if m.entries[0].index <= m.commit:
-            self.late = max(self.late, min(m.entries[-1].index, m.commit))
+            self.last_catch_up_index = max(
+                self.last_catch_up_index, min(m.entries[-1].index, m.commit)
+            )
         return True
 
-    def _refuse(self, m: Message, why: str) -> None:
+    def _reject_message(self, m: Message, reason: str) -> None:
         """Drop a message. This writes at most one log line per election timeout, because a broken
         or hostile sender may send thousands of messages."""
-        self.refused += 1
-        when, count = self._told
-        if self._ticks - when >= self._patience:
-            self._told = (self._ticks, self.refused)
+        self.rejected += 1
+        logged_at, count = self._last_warning
+        if self._ticks - logged_at >= self._timeout_ticks:
+            self._last_warning = (self._ticks, self.rejected)
             lg.warn(
                 "ignored an invalid message from a member",
                 message_type=m.type.label,
                 from_member=f"{m.from_:x}",
-                reason=why,
-                since_the_last_line=self.refused - count,
+                reason=reason,
+                since_the_last_line=self.rejected - count,
             )
 
 
-class _Repeated:
-    """A claim that is believed only if it is repeated for ``patience`` ticks, without a pause of
+class _RepetitionDetector:
+    """A claim that is believed only if it is repeated for ``timeout_ticks`` ticks, without a pause of
     more than half that time."""
 
-    def __init__(self, patience: int) -> None:
-        self._patience = patience
-        self._what = (0, 0, 0)
-        self._since = 0
-        self._last = 0
+    def __init__(self, timeout_ticks: int) -> None:
+        self._timeout_ticks = timeout_ticks
+        self._claim = (0, 0, 0)
+        self._first_tick = 0
+        self._last_tick = 0
 
-    def heard(self, what: tuple[int, int, int], now: int) -> bool:
+    def observe(self, claim: tuple[int, int, int], now: int) -> bool:
         """Record that a claim was heard at tick ``now``. Return whether it has been repeated long
         enough."""
-        if what != self._what or now - self._last > self._patience // 2:
+        if claim != self._claim or now - self._last_tick > self._timeout_ticks // 2:
             # A different claim, or a repetition after a pause: start counting from zero.
-            self._what, self._since = what, now
-        self._last = now
-        return now - self._since >= self._patience
+            self._claim, self._first_tick = claim, now
+        self._last_tick = now
+        return now - self._first_tick >= self._timeout_ticks
 
-    def forget(self) -> None:
-        self._what = (0, 0, 0)
+    def reset(self) -> None:
+        self._claim = (0, 0, 0)

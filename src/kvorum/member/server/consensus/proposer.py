@@ -12,29 +12,29 @@ from typing import Any, Final, Protocol
 from google.protobuf.message import DecodeError
 
 from kvorum.common import errors
-from kvorum.common.errors import EtcdError, Report, status_for_exception
-from kvorum.common.failures import log_failure
-from kvorum.common.h2.server.call import Call
+from kvorum.common.errors import ErrorReporter, EtcdError, status_for_exception
+from kvorum.common.failures import log_request_error
+from kvorum.common.h2.server.call import ServerCall
 from kvorum.common.types import ANONYMOUS, Principal, Revision
 from kvorum.member.mvcc.kv import read_varint
 from kvorum.member.raft.codec import encode_conf_change
 from kvorum.member.raft.types import NO_INDEX, NO_TERM, ConfChange, Entry, EntryType
 from kvorum.member.server.consensus.request import (
-    RequestIds,
-    decode_plain,
+    RequestIdGenerator,
     decode_request,
-    encode_for_log,
+    decode_request_fast,
     encode_request,
-    is_storable,
+    encode_without_unknown_fields,
+    is_auth_name_within_limit,
 )
-from kvorum.member.server.kv.puts import PlainPut
-from kvorum.member.server.kv.txn import Unfinished
+from kvorum.member.server.kv.puts import SimplePutRequest
+from kvorum.member.server.kv.txn import DeferredResponse
 
-MAX_WAITING: Final = 100_000
+MAX_PENDING_PROPOSALS: Final = 100_000
 """Number of requests that may wait for their responses at the same time. etcd has a different
 limit: at most 5,000 entries that are committed but not applied. Here, entries are applied as soon
 as they are committed."""
-MAX_WAITING_BYTES: Final = 256 * 1024 * 1024
+MAX_PENDING_BYTES: Final = 256 * 1024 * 1024
 """Total size of the entries of all waiting requests, in bytes."""
 
 CONF_CHANGE: Final = "conf_change"
@@ -54,11 +54,11 @@ class Caller(Protocol):
     def fail(self, code: int, message: str, /) -> None: ...
 
 
-def tell_nobody(*_: object) -> None:
+def noop(*_: object) -> None:
     """Do nothing. This is the default for callbacks."""
 
 
-class Ignored:
+class NullCaller:
     """A caller that ignores the response."""
 
     def __init__(self, principal: Principal = ANONYMOUS) -> None:
@@ -71,32 +71,32 @@ class Ignored:
         pass
 
 
-NOBODY: Final = Ignored()
+NULL_CALLER: Final = NullCaller()
 
 
-class Told:
-    """A caller that only needs to know whether its request succeeded. ``done`` is called with an
+class CallbackCaller:
+    """A caller that only needs to know whether its request succeeded. ``on_done`` is called with an
     empty string, or with the error message."""
 
-    def __init__(self, done: Callable[[str], None], principal: Principal = ANONYMOUS) -> None:
+    def __init__(self, on_done: Callable[[str], None], principal: Principal = ANONYMOUS) -> None:
         self.principal = principal
-        self._done = done
+        self._on_done = on_done
 
     def reply(self, message: bytes) -> None:
-        self._done("")
+        self._on_done("")
 
     def fail(self, code: int, message: str) -> None:
-        self._done(message)
+        self._on_done(message)
 
 
-class OverQuota:
+class OverQuotaOutcome:
     """The outcome of a request that has made the database larger than its quota. Every member has
     applied it, but as in etcd, the response is an error."""
 
 
-OVER_QUOTA: Final = OverQuota()
+OVER_QUOTA: Final = OverQuotaOutcome()
 
-Outcome = bytes | Unfinished | type[EtcdError] | OverQuota
+ProposalOutcome = bytes | DeferredResponse | type[EtcdError] | OverQuotaOutcome
 """The outcome of a request: the body of its reply, without the header; a reply that is still being
 read in parts; or the error with which the request was refused."""
 
@@ -106,23 +106,31 @@ class Proposal:
 
     It stays attached to its log entry as ``Entry.local``, so that the member that proposed it does
     not have to decode it again. ``id`` is 0 if no client of this member is waiting for the
-    response; even then, ``caller`` names the principal. If ``leaders_own`` is set, only a leader
+    response; even then, ``caller`` names the principal. If ``leader_only`` is set, only a leader
     may propose the request. Once the request has been applied, ``outcome`` is set, and ``revision``
     is the store's revision after it.
     """
 
     def __init__(
-        self, request_id: int, kind: str, request: Any, caller: Caller, data: bytes, started: float
+        self,
+        request_id: int,
+        kind: str,
+        request: Any,
+        caller: Caller,
+        data: bytes,
+        started_at: float,
     ) -> None:
         self.id = request_id
         self.kind = kind
         self.request = request
         self.caller = caller
-        self.pinned: Call | None = None  # separate, because ``caller`` is wrapped if it waits long
+        self.pinned_call: ServerCall | None = (
+            None  # separate, because ``caller`` is wrapped if it waits long
+        )
         self.data = data
-        self.started = started
-        self.leaders_own = False
-        self.outcome: Outcome = b""
+        self.started_at = started_at
+        self.leader_only = False
+        self.outcome: ProposalOutcome = b""
         self.revision = Revision(0)
 
 
@@ -130,82 +138,82 @@ class Proposer:
     """Collects proposals, and keeps track of those that wait for a response.
 
     ``wake`` is called when the first proposal of a batch arrives; the owner, `RaftNode`, then calls
-    `take_batch`. ``clock`` returns seconds since any starting point. While ``full`` is set,
+    `take_batch`. ``clock`` returns seconds since any starting point. While ``apply_backlog_full`` is set,
     requests are refused because too much of the log is waiting to be applied.
 
     ``conf_changes`` contains the proposed membership changes, which the owner takes one by one.
     ``forwarded`` contains the proposals that were sent to the leader, by the bytes of their
     entries. When such an entry comes back in the leader's log, its decoded request is found here.
 
-    ``given_up`` is called for each request that fails at this member, with its kind and the seconds
+    ``on_request_failed`` is called for each request that fails at this member, with its kind and the seconds
     that it has waited.
     """
 
     def __init__(
         self,
-        ids: RequestIds,
+        ids: RequestIdGenerator,
         *,
         max_request_bytes: int,
         clock: Callable[[], float],
     ) -> None:
-        self.wake: Callable[[], None] = tell_nobody
+        self.wake: Callable[[], None] = noop
         self.ids = ids
-        self.waiting: dict[int, Proposal] = {}
+        self.pending: dict[int, Proposal] = {}
         self.conf_changes: list[Entry] = []
         self.forwarded: dict[bytes, Proposal] = {}
         self.failed = 0
-        self.full = False
+        self.apply_backlog_full = False
         self.closed: type[EtcdError] | None = None
-        self.given_up: Callable[[str, float], None] = tell_nobody
+        self.on_request_failed: Callable[[str, float], None] = noop
         self._max_request_bytes = max_request_bytes
         self._clock = clock
         self._entries: list[Entry] = []
-        self._bytes = 0
+        self._pending_bytes = 0
 
     def propose(
-        self, kind: str, request: Any, caller: Caller, *, leaders_own: bool = False
+        self, kind: str, request: Any, caller: Caller, *, leader_only: bool = False
     ) -> None:
         """Encode a request, and add it to the next batch. Requests can only enter the log this way,
         so every request in it was encoded here.
 
         Args:
             kind: the name of the request's field in InternalRaftRequest, such as ``put``.
-            request: the message, a `PlainPut`, or for a transaction, its steps.
+            request: the message, a `SimplePutRequest`, or for a transaction, its steps.
             caller: receives the reply or the error, now or later.
             leaders_own: if this member stops leading before Raft has received the request, the
                 request fails instead of being forwarded to the next leader.
         """
-        waiting = self.waiting
+        pending = self.pending
         if (
-            self.full
+            self.apply_backlog_full
             or self.closed is not None
-            or len(waiting) >= MAX_WAITING
-            or self._bytes >= MAX_WAITING_BYTES
+            or len(pending) >= MAX_PENDING_PROPOSALS
+            or self._pending_bytes >= MAX_PENDING_BYTES
         ):
-            self._refuse(caller)
+            self._reject_request(caller)
             return
         # The module `request` explains why a client's bytes are not simply passed on.
-        if isinstance(request, PlainPut):
+        if isinstance(request, SimplePutRequest):
             message = request.encoded
-        elif is_storable(request):
-            message = encode_for_log(request)
+        elif is_auth_name_within_limit(request):
+            message = encode_without_unknown_fields(request)
         else:
-            fail(caller, errors.RequestTooLarge)
+            send_error(caller, errors.RequestTooLarge)
             return
-        request_id, id_bytes = self.ids.take()
+        request_id, id_bytes = self.ids.next_with_varint()
         data = encode_request(kind, message, id_bytes, caller.principal)
         size = len(data)
         # As in etcd, the limit applies to the whole entry, including its header.
         if size > self._max_request_bytes:
-            fail(caller, errors.RequestTooLarge)
+            send_error(caller, errors.RequestTooLarge)
             return
         proposal = Proposal(request_id, kind, request, caller, data, self._clock())
-        proposal.leaders_own = leaders_own
-        waiting[request_id] = proposal
-        self._bytes += size
-        if isinstance(caller, Call):
-            proposal.pinned = caller
-            caller.pin()
+        proposal.leader_only = leader_only
+        pending[request_id] = proposal
+        self._pending_bytes += size
+        if isinstance(caller, ServerCall):
+            proposal.pinned_call = caller
+            caller.pin_as_running()
         entries = self._entries
         if not entries:
             self.wake()
@@ -214,37 +222,37 @@ class Proposer:
     def propose_conf_change(self, change: ConfChange, caller: Caller) -> None:
         """Propose a membership change. It gets a request id if it has none. The caller receives an
         empty reply, or the error."""
-        if self.closed is not None or len(self.waiting) >= MAX_WAITING:
-            self._refuse(caller)
+        if self.closed is not None or len(self.pending) >= MAX_PENDING_PROPOSALS:
+            self._reject_request(caller)
             return
         change = change._replace(id=change.id or self.ids.next())
-        assert change.id not in self.waiting, change.id  # two callers would share one response
+        assert change.id not in self.pending, change.id  # two callers would share one response
         kind, data = encode_conf_change(change)
         proposal = Proposal(change.id, CONF_CHANGE, change, caller, data, self._clock())
-        self.waiting[change.id] = proposal
-        self._bytes += len(data)
+        self.pending[change.id] = proposal
+        self._pending_bytes += len(data)
         self.conf_changes.append(Entry(NO_TERM, NO_INDEX, kind, data, proposal))
         # Unlike `propose`, this always wakes the owner, because changes are rare and not part of
         # the batch.
         self.wake()
 
-    def _refuse(self, caller: Caller) -> None:
+    def _reject_request(self, caller: Caller) -> None:
         self.failed += 1
-        fail(caller, self.closed or errors.RequestTooManyRequests)
+        send_error(caller, self.closed or errors.RequestTooManyRequests)
 
     def take_batch(self) -> list[Entry]:
         """Return the entries that were collected since the last call, in the order of arrival."""
-        assert self._bytes >= 0, self._bytes
+        assert self._pending_bytes >= 0, self._pending_bytes
         entries = self._entries
         self._entries = []
         return entries
 
-    def put_back(self, entries: list[Entry]) -> None:
+    def requeue_entries(self, entries: list[Entry]) -> None:
         """Return entries that Raft cannot accept now. They come first in the next batch. This does
         not wake the owner, which has to try again when something changes."""
         self._entries[:0] = entries
 
-    def forward(self, entries: list[Entry]) -> None:
+    def record_forwarded(self, entries: list[Entry]) -> None:
         """Remember entries that are sent to the leader, because they come back without their
         decoded requests."""
         for entry in entries:
@@ -252,7 +260,7 @@ class Proposer:
             # The bytes contain the request's id, so no other entry has the same bytes.
             self.forwarded[entry.data] = entry.local
 
-    def recognise(self, data: bytes) -> Proposal:
+    def decode_and_match_entry(self, data: bytes) -> Proposal:
         """Decode an entry of the log, or one that another member has proposed. If the request was
         made at this member, the result includes the waiting caller.
 
@@ -260,85 +268,85 @@ class Proposer:
             ValueError, DecodeError: the same as `decode_request`.
         """
         if self.forwarded:
-            own = self.forwarded.pop(data, None)
-            if own is not None:
-                return own
+            forwarded = self.forwarded.pop(data, None)
+            if forwarded is not None:
+                return forwarded
         try:
-            plain = decode_plain(data)
+            decoded = decode_request_fast(data)
         except DecodeError:
             # `decode_request` has a second parser, for entries that etcd's members may have logged.
-            plain = None
-        if plain is None:
+            decoded = None
+        if decoded is None:
             request_id, kind, request, principal = decode_request(data)
         else:
-            kind, request, id_at, principal = plain
+            kind, request, id_offset, principal = decoded
             # The id is only needed if a caller is waiting.
-            request_id = read_varint(data, id_at)[0] if self.waiting else 0
-        caller = NOBODY if principal is ANONYMOUS else Ignored(principal)
-        waits = self.waiting.get(request_id)
+            request_id = read_varint(data, id_offset)[0] if self.pending else 0
+        caller = NULL_CALLER if principal is ANONYMOUS else NullCaller(principal)
+        pending = self.pending.get(request_id)
         # An id contains only 16 bits of the member's id, so another member may have used the same
         # one.
-        if waits is None or waits.kind != kind:
+        if pending is None or pending.kind != kind:
             return Proposal(0, kind, request, caller, data, 0.0)
         # The leader has encoded the entry differently, so its bytes did not match the proposal.
-        self.forwarded.pop(waits.data, None)
-        proposal = Proposal(request_id, kind, request, waits.caller, data, 0.0)
-        proposal.pinned = waits.pinned
+        self.forwarded.pop(pending.data, None)
+        proposal = Proposal(request_id, kind, request, pending.caller, data, 0.0)
+        proposal.pinned_call = pending.pinned_call
         return proposal
 
-    def done(self, request_id: int) -> Proposal | None:
+    def pop_pending(self, request_id: int) -> Proposal | None:
         """Return the proposal of a request that was applied, or None if no caller is waiting for
         it."""
-        proposal = self.waiting.pop(request_id, None)
+        proposal = self.pending.pop(request_id, None)
         if proposal is not None:
-            self._bytes -= len(proposal.data)
-            if proposal.pinned is not None:
-                proposal.pinned.unpin()
+            self._pending_bytes -= len(proposal.data)
+            if proposal.pinned_call is not None:
+                proposal.pinned_call.unpin()
         return proposal
 
-    def demoted(self) -> None:
+    def on_leadership_lost(self) -> None:
         """Fail the requests that only a leader may propose, because this member is no longer the
         leader. From now on, proposals are forwarded to the new leader."""
-        kept = []
+        remaining = []
         for entry in self._entries:
             proposal = entry.local
             assert isinstance(proposal, Proposal)
             # For example, the revocation of an expired lease, which the new leader may have
             # renewed.
-            if proposal.leaders_own:
-                self._give_up(proposal, errors.LeaderChanged)
+            if proposal.leader_only:
+                self._fail_proposal(proposal, errors.LeaderChanged)
             else:
-                kept.append(entry)
-        self._entries = kept
+                remaining.append(entry)
+        self._entries = remaining
 
-    def expire(self, before: float, why: Callable[[float], type[EtcdError]]) -> None:
-        """Fail the requests that were made before a given time. ``why`` receives the time at which
+    def expire(self, cutoff: float, classify_timeout: Callable[[float], type[EtcdError]]) -> None:
+        """Fail the requests that were made before a given time. ``classify_timeout`` receives the time at which
         a request was made, and returns its error. Requests that Raft has already accepted may still
         be applied; the others will not be."""
-        late = []
-        for proposal in self.waiting.values():
+        expired = []
+        for proposal in self.pending.values():
             # A dict keeps the order of insertion, so all remaining ones are newer.
-            if proposal.started >= before:
+            if proposal.started_at >= cutoff:
                 break
-            late.append(proposal)
-        for proposal in late:
+            expired.append(proposal)
+        for proposal in expired:
             self.forwarded.pop(proposal.data, None)
             self.failed += 1
-            self._give_up(proposal, why(proposal.started))
-            assert proposal.id not in self.waiting, proposal.id
-        if late:
-            self._entries = self.wanted(self._entries)
-            self.conf_changes = self.wanted(self.conf_changes)
+            self._fail_proposal(proposal, classify_timeout(proposal.started_at))
+            assert proposal.id not in self.pending, proposal.id
+        if expired:
+            self._entries = self.filter_pending_entries(self._entries)
+            self.conf_changes = self.filter_pending_entries(self.conf_changes)
 
-    def wanted(self, entries: Iterable[Entry]) -> list[Entry]:
+    def filter_pending_entries(self, entries: Iterable[Entry]) -> list[Entry]:
         """Return the entries that may still be proposed. After a caller has been told that its
         request failed, the request must not be applied. For entries that other members have
         forwarded, this is unknown, so they are kept."""
-        waiting = self.waiting
+        pending = self.pending
         return [
             entry
             for entry in entries
-            if not isinstance(entry.local, Proposal) or entry.local.id in waiting
+            if not isinstance(entry.local, Proposal) or entry.local.id in pending
         ]
 
     def close(self, error: type[EtcdError]) -> None:
@@ -348,32 +356,36 @@ class Proposer:
         self._entries.clear()
         self.conf_changes.clear()
         self.forwarded.clear()
-        for proposal in list(self.waiting.values()):
-            self._give_up(proposal, error)
-        assert not self.waiting, len(self.waiting)
-        assert self._bytes == 0, self._bytes  # every proposal was counted in and out
+        for proposal in list(self.pending.values()):
+            self._fail_proposal(proposal, error)
+        assert not self.pending, len(self.pending)
+        assert self._pending_bytes == 0, (
+            self._pending_bytes
+        )  # every proposal was counted in and out
 
-    def _give_up(self, proposal: Proposal, error: type[EtcdError]) -> None:
-        self.done(proposal.id)
+    def _fail_proposal(self, proposal: Proposal, error: type[EtcdError]) -> None:
+        self.pop_pending(proposal.id)
         if proposal.kind != CONF_CHANGE:
-            self.given_up(proposal.kind, self._clock() - proposal.started)
-        fail(proposal.caller, error)
+            self.on_request_failed(proposal.kind, self._clock() - proposal.started_at)
+        send_error(proposal.caller, error)
 
 
-def fail(caller: Caller, error: type[EtcdError] | EtcdError) -> None:
+def send_error(caller: Caller, error: type[EtcdError] | EtcdError) -> None:
     """Send one of etcd's errors to a caller. If that raises an exception, only this call is
     affected."""
     try:
         caller.fail(error.code, error.message)
-    except Exception as why:
-        break_off(caller, f"a reply: {error.message}", why, log_failure)
+    except Exception as exc:
+        abort_with_internal_error(caller, f"a reply: {error.message}", exc, log_request_error)
 
 
-def break_off(caller: Caller, served: str, error: Exception, report: Report) -> None:
+def abort_with_internal_error(
+    caller: Caller, context: str, error: Exception, report_error: ErrorReporter
+) -> None:
     """Report an exception that was raised while serving a caller, and end this call with an
     internal error."""
-    report(served, error)
+    report_error(context, error)
     try:
         caller.fail(*status_for_exception(error))
-    except Exception as why:
-        report(served, why)
+    except Exception as exc:
+        report_error(context, exc)

@@ -8,14 +8,14 @@ from queue import SimpleQueue
 from threading import Thread
 from typing import Any, Protocol
 
-DiskWork = Callable[[], Any]
-Done = Callable[[Any], None]
+DiskJob = Callable[[], Any]
+DoneCallback = Callable[[Any], None]
 
 
-class Disk(Protocol):
+class DiskExecutor(Protocol):
     """Runs blocking jobs one at a time. See `DiskThread`."""
 
-    def submit(self, work: DiskWork, done: Done) -> None: ...
+    def submit(self, job: DiskJob, on_done: DoneCallback) -> None: ...
     def close(self) -> None: ...
 
 
@@ -28,15 +28,15 @@ class DiskThread:
 
     def __init__(self, name: str, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._queue: SimpleQueue[tuple[DiskWork, Done] | None] = SimpleQueue()
+        self._queue: SimpleQueue[tuple[DiskJob, DoneCallback] | None] = SimpleQueue()
         # A daemon thread, because a disk that hangs must not prevent the process from exiting.
-        self._worker = Thread(target=self._run, name=name, daemon=True)
+        self._worker = Thread(target=self._run_jobs, name=name, daemon=True)
         self._worker.start()
 
-    def submit(self, work: DiskWork, done: Done) -> None:
-        """Run ``work`` in the thread. Then call ``done`` on the event loop with the result, or with
-        the exception that ``work`` has raised."""
-        self._queue.put((work, done))
+    def submit(self, job: DiskJob, on_done: DoneCallback) -> None:
+        """Run ``job`` in the thread. Then call ``on_done`` on the event loop with the result, or with
+        the exception that ``job`` has raised."""
+        self._queue.put((job, on_done))
 
     def close(self) -> None:
         """Finish all jobs, then stop the thread. Their results are passed on only if the event loop
@@ -44,15 +44,15 @@ class DiskThread:
         self._queue.put(None)
         self._worker.join()
 
-    def _run(self) -> None:
+    def _run_jobs(self) -> None:
         while (item := self._queue.get()) is not None:
-            work, done = item
+            job, on_done = item
             try:
-                result = work()
+                result = job()
             except BaseException as error:
                 # Without a result, the job and all later writes would be waited for forever.
                 result = error
             # A test or a program may close the loop without stopping the member.
             if self._loop.is_closed():
                 return
-            self._loop.call_soon_threadsafe(done, result)
+            self._loop.call_soon_threadsafe(on_done, result)

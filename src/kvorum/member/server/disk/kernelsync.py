@@ -20,12 +20,12 @@ from typing import Any, Self
 
 from kvorum.common.log import get_logger
 
-Synced = Callable[[OSError | None], None]
+SyncCallback = Callable[[OSError | None], None]
 
 lg = get_logger(__name__)
 
 
-class KernelSync:
+class AioFileSyncer:
     """Syncs one file at a time. All methods run on the event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -33,27 +33,27 @@ class KernelSync:
         on a system other than Linux, in a sandbox, if all contexts that ``fs.aio-max-nr`` allows
         are in use, or if the event loop cannot watch a file."""
         self._loop = loop
-        self._aio = _native_aio()
+        self._aio = _import_linux_aio()
         self._context: Any = self._aio.Context(max_requests=1)
         self._fileno: int = self._context.fileno
         # The sync that the kernel is working on, and the function to call when it finishes. Either
         # both are None, or neither.
         self._operation: Any = None
-        self._done: Synced | None = None
+        self._on_done: SyncCallback | None = None
         self._results: list[int] = []  # the library puts the result here, at most one at a time
-        loop.add_reader(self._fileno, self._signalled)
+        loop.add_reader(self._fileno, self._on_eventfd_readable)
 
     @classmethod
-    def open(cls, loop: asyncio.AbstractEventLoop) -> Self | None:
-        """Return a `KernelSync`, or None if the kernel or the event loop does not support it."""
+    def open_if_supported(cls, loop: asyncio.AbstractEventLoop) -> Self | None:
+        """Return a `AioFileSyncer`, or None if the kernel or the event loop does not support it."""
         try:
             return cls(loop)
         except (ImportError, OSError, SystemError, NotImplementedError) as error:
-            log_unavailable(error)
+            log_aio_unavailable(error)
             return None
 
-    def start(self, fd: int, done: Synced) -> None:
-        """Start an fdatasync of the file ``fd``. In a later turn of the event loop, ``done`` is
+    def start_call(self, fd: int, on_done: SyncCallback) -> None:
+        """Start an fdatasync of the file ``fd``. In a later turn of the event loop, ``on_done`` is
         called with None, or with the error.
 
         Raise BlockingIOError if the kernel's queue is currently full, and another OSError if it
@@ -61,7 +61,7 @@ class KernelSync:
         """
         assert self._operation is None, "one sync at a time"
         operation = self._aio.Operation.fdsync(fd)
-        # The callback is not `done` itself, because the library discards all exceptions that it
+        # The callback is not `on_done` itself, because the library discards all exceptions that it
         # raises.
         operation.set_callback(self._results.append)
         try:
@@ -72,16 +72,16 @@ class KernelSync:
         except (ValueError, SystemError) as error:
             raise OSError(errno.EINVAL, str(error)) from error
         self._operation = operation
-        self._done = done
+        self._on_done = on_done
 
-    def wait(self) -> None:
+    def wait_for_data(self) -> None:
         """Block until the current sync has finished and its ``done`` was called. Return immediately
         if there is none."""
         poller = select.poll()
         poller.register(self._fileno, select.POLLIN)
         while self._operation is not None:
             poller.poll()
-            self._signalled()
+            self._on_eventfd_readable()
 
     def close(self) -> None:
         """Return the context to the kernel. No sync may be in progress."""
@@ -92,41 +92,41 @@ class KernelSync:
             self._loop.remove_reader(self._fileno)
         self._context = None  # the last reference to the context, which closes its files
 
-    def _signalled(self) -> None:
+    def _on_eventfd_readable(self) -> None:
         try:
             self._context.poll()
         except BlockingIOError:
-            return  # `wait` has already read the event, and the loop reports it again
+            return  # `wait_for_data` has already read the event, and the loop reports it again
         self._context.process_events(1)
         if not self._results:
             return
-        result, done = self._results.pop(), self._done
-        self._operation = self._done = None
-        assert done is not None
-        done(_error_of(result))
+        result, on_done = self._results.pop(), self._on_done
+        self._operation = self._on_done = None
+        assert on_done is not None
+        on_done(_result_to_os_error(result))
 
 
-def log_unavailable(error: Exception) -> None:
+def log_aio_unavailable(error: Exception) -> None:
     """Log that syncs run in the log's thread, and why the kernel cannot do them."""
     lg.info("syncing the write-ahead log in a separate thread", reason=str(error))
 
 
-def _error_of(result: int) -> OSError | None:
+def _result_to_os_error(result: int) -> OSError | None:
     """Return the error for a result from the kernel: 0 for success, otherwise the negative error
     number, which the library returns as an unsigned 64-bit number."""
     if result == 0:
         return None
-    number = (1 << 64) - result if result > 0 else -result
-    return OSError(number, os.strerror(number))
+    code = (1 << 64) - result if result > 0 else -result
+    return OSError(code, os.strerror(code))
 
 
-def _native_aio() -> ModuleType:
+def _import_linux_aio() -> ModuleType:
     """Return the module ``caio.linux_aio``. It is loaded without its package, which would import
     all other kinds of asynchronous I/O (multiprocessing, io_uring), and take a tenth of a
     second."""
     package = find_spec("caio")
-    folders = package.submodule_search_locations if package is not None else None
-    spec = PathFinder.find_spec("caio.linux_aio", folders) if folders else None
+    directories = package.submodule_search_locations if package is not None else None
+    spec = PathFinder.find_spec("caio.linux_aio", directories) if directories else None
     if spec is None or spec.loader is None:
         raise ImportError("no module caio.linux_aio")
     module = module_from_spec(spec)

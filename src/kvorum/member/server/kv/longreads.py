@@ -22,168 +22,198 @@ from typing import Any, Final, Protocol
 
 from kvorum.common import errors
 from kvorum.common.errors import Code, EtcdError, status_for_exception
-from kvorum.common.failures import brief
-from kvorum.common.h2.server import Call
-from kvorum.common.h2.server.budget import SMALL
+from kvorum.common.failures import format_truncated_error
+from kvorum.common.h2.server import ServerCall
+from kvorum.common.h2.server.budget import GUARANTEED_BYTES
 from kvorum.common.log import get_logger
-from kvorum.common.rounds import client_of
-from kvorum.member.backend import CorruptRecord
-from kvorum.member.mvcc.reading import Moment
+from kvorum.common.rounds import identify_client
+from kvorum.member.backend import CorruptRecordError
+from kvorum.member.mvcc.reading import StoreSnapshot
 from kvorum.member.mvcc.store import Store
-from kvorum.member.server.kv.header import HeaderWriter
-from kvorum.member.server.kv.ranges import Parts, Records, Walk, retrying
-from kvorum.member.server.kv.times import Ended
-from kvorum.member.server.kv.txn import Unfinished
+from kvorum.member.server.kv.header import ResponseHeaderEncoder
+from kvorum.member.server.kv.ranges import (
+    ReadSteps,
+    ReloadableRecordChunk,
+    ResponseParts,
+    retry_after_repair,
+)
+from kvorum.member.server.kv.times import ResponseCallback
+from kvorum.member.server.kv.txn import DeferredResponse
 
-SLICE_SECONDS: Final = 0.0005
+TIME_SLICE_SECONDS: Final = 0.0005
 """Seconds that all large responses together may take in one turn of the event loop. A single step
 may take longer."""
-AT_A_TIME: Final = 8
+MAX_CONCURRENT_READS: Final = 8
 """Number of large responses that are built at the same time. Each keeps in memory what it has read
 so far, so a client may have only one in progress, while its others wait."""
-JOIN_HERE: Final = 1024 * 1024
+MAX_JOIN_BYTES: Final = 1024 * 1024
 """Responses up to this size, in bytes, are joined in one step."""
-_PART_COST: Final = 4096
+_PART_COST_BYTES: Final = 4096
 """Handling a part takes as long as copying this many bytes."""
-MAX_SIZE: Final = (1 << 31) - 1
+MAX_RESPONSE_BYTES: Final = (1 << 31) - 1
 """Maximum size of a response in bytes, as in etcd."""
 COMPACTION_WAIT_SECONDS: Final = 30.0
 """How long a compaction waits for a client to read its response. Then the call fails."""
 
-Begin = Callable[[Moment], Walk]
+ReadStepsFactory = Callable[[StoreSnapshot], ReadSteps]
 
 lg = get_logger(__name__)
 
 
-class Waiter(Protocol):
+class ResponseReceiver(Protocol):
     """The receiver of the response. It may have the attributes ``conn``, the client's connection,
-    and ``done``, which is true once the client has given up. Only a `Call` has a memory budget."""
+    and ``done``, which is true once the client has given up. Only a `ServerCall` has a memory budget."""
 
     def reply(self, message: bytes, /) -> None: ...
     def fail(self, code: int, message: str, /) -> None: ...
 
 
-def _ignore(answer: object) -> None:
+def _ignore_response(response: object) -> None:
     pass
 
 
-class _Answer:
-    """One response in progress. The object itself serves as its mark in `Store.reads`."""
+class _PendingResponse:
+    """One response in progress. The object itself serves as its mark in `Store.active_reads`."""
 
-    def __init__(self, caller: Waiter, begin: Begin, moment: Moment | None, ended: Ended) -> None:
+    def __init__(
+        self,
+        caller: ResponseReceiver,
+        make_steps: ReadStepsFactory,
+        snapshot: StoreSnapshot | None,
+        on_done: ResponseCallback,
+    ) -> None:
         self.caller = caller
-        self.call = caller if isinstance(caller, Call) else None
-        self.begin: Begin | None = begin
-        self.ended = ended
-        self.fixed = moment is not None
+        self.call = caller if isinstance(caller, ServerCall) else None
+        self.make_steps: ReadStepsFactory | None = make_steps
+        self.on_done = on_done
+        self.is_snapshot_fixed = snapshot is not None
         """Whether the response must show the given moment. This is true for the results of a write,
         and once a part was sent. A plain read may start again at a later moment."""
-        self.moment = moment
+        self.snapshot = snapshot
         self.reads: set[object] | None = None
-        """The set `Store.reads` that contains the mark of this response. When the store's content
+        """The set `Store.active_reads` that contains the mark of this response. When the store's content
         is replaced, it gets a new set, which is how the response detects this."""
         self.compact_rev = 0
         """The store's compaction revision when the mark was set."""
         self.deadline = inf
         """When a compaction stops waiting for the client."""
-        self.steps: Walk | None = None
+        self.read_steps: ReadSteps | None = None
         """The steps that read the response."""
-        self.sending: Generator[bool | CorruptRecord, None, None] | None = None
-        """The steps that send it afterwards. They yield True to wait for ``Call.on_writable``."""
+        self.send_steps: Generator[bool | CorruptRecordError, None, None] | None = None
+        """The steps that send it afterwards. They yield True to wait for ``ServerCall.on_writable``."""
         self.size = 0
         self.memory = 0
         self.was_applied = False
         """Whether it responds to a write, whose errors must say that it has taken effect."""
 
-    def use(self, size: int) -> None:
-        """Like `count`, but `refuse` the response if it gets too large."""
+    def reserve_memory(self, size: int) -> None:
+        """Like `adjust_memory_usage`, but `raise_over_budget` the response if it gets too large."""
         call = self.call
         if call is not None and size > 0 and self.memory + size > call.account.budget.limit // 2:
-            self.refuse(call)
-        self.count(size)
+            self.raise_over_budget(call)
+        self.adjust_memory_usage(size)
 
-    def refuse(self, call: Call) -> None:
+    def raise_over_budget(self, call: ServerCall) -> None:
         """Raise the error for a response that does not fit into the memory budget."""
         call.account.budget.refused += 1
         raise errors.ResponseDropped if self.was_applied else errors.ResponseExceedsBudget
 
-    def count(self, size: int) -> None:
+    def adjust_memory_usage(self, size: int) -> None:
         """Add bytes to those in the memory budget, or with a negative size, remove them."""
         if self.call is not None and size:
             self.memory += size
-            self.call.account.buffer(size)
+            self.call.account.add_buffered(size)
 
-    def add(self, records: Records) -> None:
+    def add_records(self, records: ReloadableRecordChunk) -> None:
         """Keep the data of records if there is spare room, or if dropping it saves nothing."""
         size, call = len(records), self.call
         self.size += size
-        if call is not None and size > records.memory and not call.account.has_spare_room(size):
-            records.drop()
-            size = records.memory
-        self.use(size)
+        if (
+            call is not None
+            and size > records.overhead_bytes
+            and not call.account.can_buffer_optional(size)
+        ):
+            records.drop_data()
+            size = records.overhead_bytes
+        self.reserve_memory(size)
 
     def fail(self, code: int, message: str) -> None:
         self.caller.fail(code, message)
-        self.ended(b"")
+        self.on_done(b"")
 
     def close(self) -> None:
         """Free the memory, and let compactions continue."""
         if self.reads is not None:
             self.reads.discard(self)
-        self.steps = self.sending = self.begin = None
-        self.count(-self.memory)
+        self.read_steps = self.send_steps = self.make_steps = None
+        self.adjust_memory_usage(-self.memory)
 
 
-WhenRepaired = Callable[[CorruptRecord, Callable[[bool], None]], None]
+RepairRequester = Callable[[CorruptRecordError, Callable[[bool], None]], None]
 
 
-class LongReads:
-    """Builds large responses, at most `AT_A_TIME` at once. Clients take turns, no matter how many
+class ChunkedReadScheduler:
+    """Builds large responses, at most `MAX_CONCURRENT_READS` at once. Clients take turns, no matter how many
     responses each of them is waiting for."""
 
-    def __init__(self, store: Store, header: HeaderWriter, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(
+        self, store: Store, header: ResponseHeaderEncoder, loop: asyncio.AbstractEventLoop
+    ) -> None:
         self._store = store
         self._header = header
         self._loop = loop
-        self.when_repaired: WhenRepaired = lambda error, done: done(False)
-        """See `kvorum.member.server.repair.records.RecordRepairer.when_repaired`."""
-        self._repairing: set[_Answer] = set()
-        self._waiting: dict[object, deque[_Answer]] = {}
+        self.call_when_repaired: RepairRequester = lambda error, on_done: on_done(False)
+        """See `kvorum.member.server.repair.records.RecordRepairer.call_when_repaired`."""
+        self._repairing: set[_PendingResponse] = set()
+        self._waiting: dict[object, deque[_PendingResponse]] = {}
         """Responses that have not been started, by client. Clients take turns in this order."""
-        self._active: deque[tuple[object, _Answer]] = deque()
-        self._paused: dict[_Answer, None] = {}
+        self._active: deque[tuple[object, _PendingResponse]] = deque()
+        self._paused: dict[_PendingResponse, None] = {}
         """Responses that wait for their client, or for memory."""
         self._timer: asyncio.TimerHandle | None = None
 
-    def answer(self, caller: Waiter, begin: Begin, *, ended: Ended = _ignore) -> None:
-        """Reply to a caller with what ``begin`` reads at the moment when the response's turn comes.
-        If ``begin`` or a step raises an `EtcdError`, the caller receives it. ``ended`` is called
+    def submit_read(
+        self,
+        caller: ResponseReceiver,
+        make_steps: ReadStepsFactory,
+        *,
+        on_done: ResponseCallback = _ignore_response,
+    ) -> None:
+        """Reply to a caller with what ``make_steps`` reads at the moment when the response's turn comes.
+        If ``make_steps`` or a step raises an `EtcdError`, the caller receives it. ``on_done`` is called
         when the response was read, or has failed."""
-        self._enqueue(_Answer(caller, begin, None, ended))
+        self._enqueue(_PendingResponse(caller, make_steps, None, on_done))
 
-    def _enqueue(self, answer: _Answer) -> None:
-        client = client_of(answer.caller)
-        if answer.call is not None:
-            answer.call.retain_request(may_refuse=False)
+    def _enqueue(self, response: _PendingResponse) -> None:
+        client = identify_client(response.caller)
+        if response.call is not None:
+            response.call.retain_request(may_refuse=False)
         # If a turn is already scheduled, it will include the new response.
         idle = not self._active
-        self._waiting.setdefault(client, deque()).append(answer)
-        self._fill()
+        self._waiting.setdefault(client, deque()).append(response)
+        self._activate_queued_reads()
         if idle:
-            self._loop.call_soon(self._turn)
+            self._loop.call_soon(self._run_time_slice)
 
-    def finish(
-        self, caller: Waiter, reply: Unfinished, *, was_applied: bool = True, ended: Ended = _ignore
+    def submit_deferred_response(
+        self,
+        caller: ResponseReceiver,
+        deferred: DeferredResponse,
+        *,
+        was_applied: bool = True,
+        on_done: ResponseCallback = _ignore_response,
     ) -> None:
         """Reply to a transaction or a write whose response has parts that must still be read."""
-        answer = _Answer(caller, lambda moment: reply.steps, reply.moment, ended)
-        answer.was_applied = was_applied
+        response = _PendingResponse(
+            caller, lambda snapshot: deferred.steps, deferred.snapshot, on_done
+        )
+        response.was_applied = was_applied
         # The moment belongs to the current turn. If the mark were set later, a compaction could
         # delete revisions that the response has yet to read.
-        self._mark(answer)
-        answer.steps = reply.steps
-        answer.count(reply.memory)
-        self._enqueue(answer)
+        self._pin_against_compaction(response)
+        response.read_steps = deferred.steps
+        response.adjust_memory_usage(deferred.memory)
+        self._enqueue(response)
 
     def stop(self) -> None:
         """Abandon all responses, because the store is about to be closed."""
@@ -194,220 +224,241 @@ class LongReads:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _pause(self, answer: _Answer) -> None:
+    def _pause(self, response: _PendingResponse) -> None:
         """Continue a response when its call is writable or canceled. Others go on meanwhile."""
-        assert answer.call is not None
-        self._paused[answer] = None
-        answer.call.settle(may_refuse=False)
-        answer.call.on_writable = answer.call.on_cancel = partial(self._resume, answer)
+        assert response.call is not None
+        self._paused[response] = None
+        response.call.exclude_from_inflight(may_refuse=False)
+        response.call.on_writable = response.call.on_cancel = partial(self._resume, response)
         if self._timer is None:
-            self._timer = self._loop.call_later(COMPACTION_WAIT_SECONDS / 2, self._check_paused)
+            self._timer = self._loop.call_later(
+                COMPACTION_WAIT_SECONDS / 2, self._expire_reads_blocking_compaction
+            )
 
-    def _resume(self, answer: _Answer) -> None:
-        assert answer.call is not None
-        answer.call.on_writable = answer.call.on_cancel = None
-        if answer in self._paused:
-            del self._paused[answer]
-            self._enqueue(answer)
+    def _resume(self, response: _PendingResponse) -> None:
+        assert response.call is not None
+        response.call.on_writable = response.call.on_cancel = None
+        if response in self._paused:
+            del self._paused[response]
+            self._enqueue(response)
 
-    def _check_paused(self) -> None:
+    def _expire_reads_blocking_compaction(self) -> None:
         """End the responses that have kept a compaction waiting for too long."""
         self._timer = None
         now = self._loop.time()
-        for answer in list(self._paused):
-            if answer.compact_rev == self._store.compact_rev:
+        for response in list(self._paused):
+            if response.compact_rev == self._store.compact_rev:
                 continue
-            answer.deadline = min(answer.deadline, now + COMPACTION_WAIT_SECONDS)
-            if now >= answer.deadline:
-                error = errors.ResponseDropped if answer.was_applied else errors.SlowReader
-                answer.caller.fail(error.code, error.message)
-                self._resume(answer)
+            response.deadline = min(response.deadline, now + COMPACTION_WAIT_SECONDS)
+            if now >= response.deadline:
+                error = errors.ResponseDropped if response.was_applied else errors.SlowReader
+                response.caller.fail(error.code, error.message)
+                self._resume(response)
         if self._paused:
-            self._timer = self._loop.call_later(COMPACTION_WAIT_SECONDS / 2, self._check_paused)
+            self._timer = self._loop.call_later(
+                COMPACTION_WAIT_SECONDS / 2, self._expire_reads_blocking_compaction
+            )
 
-    def _wait_for_repair(self, answer: _Answer, error: CorruptRecord) -> None:
+    def _wait_for_repair(self, response: _PendingResponse, error: CorruptRecordError) -> None:
         """Continue a response after a repair. It keeps its mark, but makes room for others."""
-        self._repairing.add(answer)
-        self.when_repaired(error, partial(self._after_repair, answer))
+        self._repairing.add(response)
+        self.call_when_repaired(error, partial(self._on_repair_done, response))
 
-    def _after_repair(self, answer: _Answer, is_repaired: bool) -> None:
-        if answer not in self._repairing:
+    def _on_repair_done(self, response: _PendingResponse, is_repaired: bool) -> None:
+        if response not in self._repairing:
             return
-        self._repairing.remove(answer)
+        self._repairing.remove(response)
         if is_repaired:
-            self._enqueue(answer)
+            self._enqueue(response)
             return
-        answer.close()
-        error = errors.DamagedResponse if answer.was_applied else errors.DamagedRecord
-        answer.fail(error.code, error.message)
+        response.close()
+        error = errors.CorruptResponseValue if response.was_applied else errors.CorruptRecord
+        response.fail(error.code, error.message)
 
-    def _fill(self) -> None:
+    def _activate_queued_reads(self) -> None:
         """Start waiting responses while the limit allows it, for clients that have none in
         progress."""
-        if len(self._active) >= AT_A_TIME:
+        if len(self._active) >= MAX_CONCURRENT_READS:
             return
         busy = {client for client, _ in self._active}
         for client in list(self._waiting):
-            if len(self._active) >= AT_A_TIME:
+            if len(self._active) >= MAX_CONCURRENT_READS:
                 return
             if client in busy:
                 continue
-            answers = self._waiting.pop(client)
-            self._active.append((client, answers.popleft()))
-            if answers:
-                self._waiting[client] = answers  # after the other clients
+            responses = self._waiting.pop(client)
+            self._active.append((client, responses.popleft()))
+            if responses:
+                self._waiting[client] = responses  # after the other clients
 
-    def _turn(self) -> None:
-        """Take one step of each response in turn, until `SLICE_SECONDS` have passed."""
-        end = perf_counter() + SLICE_SECONDS
+    def _run_time_slice(self) -> None:
+        """Take one step of each response in turn, until `TIME_SLICE_SECONDS` have passed."""
+        deadline = perf_counter() + TIME_SLICE_SECONDS
         while self._active:
-            client, answer = self._active.popleft()
-            if self._must_yield(answer) or not self._advance(answer):
-                self._active.append((client, answer))
+            client, response = self._active.popleft()
+            if self._must_wait_for_memory(response) or not self._run_step(response):
+                self._active.append((client, response))
             else:
-                if answer not in self._repairing and answer not in self._paused:
-                    answer.close()
-                self._fill()
-            if perf_counter() >= end:
+                if response not in self._repairing and response not in self._paused:
+                    response.close()
+                self._activate_queued_reads()
+            if perf_counter() >= deadline:
                 break
         if self._active:
-            self._loop.call_soon(self._turn)
+            self._loop.call_soon(self._run_time_slice)
 
-    def _must_yield(self, answer: _Answer) -> bool:
+    def _must_wait_for_memory(self, response: _PendingResponse) -> bool:
         """Whether to leave the memory that is left to a response that has more, so that one of them
         can be completed."""
-        call = answer.call
-        if call is None or call.done or answer.sending is not None or answer.memory <= SMALL:
+        call = response.call
+        if (
+            call is None
+            or call.done
+            or response.send_steps is not None
+            or response.memory <= GUARANTEED_BYTES
+        ):
             return False
-        return not call.account.has_room(0) and any(
-            other.memory > answer.memory for _, other in self._active
+        return not call.account.can_buffer(0) and any(
+            other.memory > response.memory for _, other in self._active
         )
 
-    def _advance(self, answer: _Answer) -> bool:
+    def _run_step(self, response: _PendingResponse) -> bool:
         """Take one step of a response. Return true if it is finished, or has to wait."""
-        caller: Any = answer.caller
+        caller: Any = response.caller
         if getattr(caller, "done", False):
             return True  # the client has disconnected or timed out
         try:
             # Either the response has not been started, or a leader's snapshot has replaced the
             # store.
-            if answer.reads is not self._store.reads:
-                self._begin(answer)
-            if answer.sending is None:
-                step: object = self._read(answer)
+            if response.reads is not self._store.active_reads:
+                self._start_read(response)
+            if response.send_steps is None:
+                step: object = self._run_read_step(response)
             else:
-                step = next(answer.sending)
+                step = next(response.send_steps)
         except StopIteration:
             return True
         except EtcdError as error:
-            answer.fail(error.code, error.message)
+            response.fail(error.code, error.message)
             return True
         except Exception as error:
             # A read changes nothing, so a bug need not stop the member.
-            lg.error("failed to serve a long read", error=brief(error))
-            answer.fail(*status_for_exception(error))
+            lg.error("failed to serve a long read", error=format_truncated_error(error))
+            response.fail(*status_for_exception(error))
             return True
-        if isinstance(step, CorruptRecord):
-            self._wait_for_repair(answer, step)
+        if isinstance(step, CorruptRecordError):
+            self._wait_for_repair(response, step)
         elif step:
-            self._pause(answer)
-        elif answer.size > MAX_SIZE:
-            text = f"grpc: trying to send message larger than max ({answer.size} vs. {MAX_SIZE})"
-            answer.fail(Code.RESOURCE_EXHAUSTED, text)
+            self._pause(response)
+        elif response.size > MAX_RESPONSE_BYTES:
+            text = f"grpc: trying to send message larger than max ({response.size} vs. {MAX_RESPONSE_BYTES})"
+            response.fail(Code.RESOURCE_EXHAUSTED, text)
         else:
             return False
         return True
 
-    def _read(self, answer: _Answer) -> CorruptRecord | None:
+    def _run_read_step(self, response: _PendingResponse) -> CorruptRecordError | None:
         """Take one step of reading a response. Return the damage if it has to wait for a repair."""
-        assert answer.steps is not None
+        assert response.read_steps is not None
         try:
-            step = next(answer.steps)
-        except StopIteration as end:
-            assert answer.moment is not None
-            answer.sending = _send(answer, [self._header.field(answer.moment.rev), *end.value])
+            step = next(response.read_steps)
+        except StopIteration as stop:
+            assert response.snapshot is not None
+            response.send_steps = _send_response_in_steps(
+                response, [self._header.encode(response.snapshot.rev), *stop.value]
+            )
             return None
-        if isinstance(step, CorruptRecord):
+        if isinstance(step, CorruptRecordError):
             return step
-        if isinstance(step, Records):
-            answer.add(step)
+        if isinstance(step, ReloadableRecordChunk):
+            response.add_records(step)
         elif step is not None:
-            answer.use(step)
+            response.reserve_memory(step)
         return None
 
-    def _begin(self, answer: _Answer) -> None:
+    def _start_read(self, response: _PendingResponse) -> None:
         """Start a response, or restart it if a leader's snapshot has replaced the store."""
-        if answer.fixed:
+        if response.is_snapshot_fixed:
             # The state that the response should contain is lost. If it is a write, it was applied.
             raise errors.Timeout
-        assert answer.begin is not None
-        answer.moment = self._store.moment()
-        answer.size, answer.sending = 0, None
-        answer.count(-answer.memory)
-        self._mark(answer)
-        answer.steps = answer.begin(answer.moment)
+        assert response.make_steps is not None
+        response.snapshot = self._store.snapshot()
+        response.size, response.send_steps = 0, None
+        response.adjust_memory_usage(-response.memory)
+        self._pin_against_compaction(response)
+        response.read_steps = response.make_steps(response.snapshot)
 
-    def _mark(self, answer: _Answer) -> None:
+    def _pin_against_compaction(self, response: _PendingResponse) -> None:
         """Make later compactions wait for this response."""
-        answer.compact_rev = self._store.compact_rev
-        answer.reads = self._store.reads
-        answer.reads.add(answer)
+        response.compact_rev = self._store.compact_rev
+        response.reads = self._store.active_reads
+        response.reads.add(response)
 
 
-def _send(answer: _Answer, parts: Parts) -> Generator[bool | CorruptRecord, None, None]:
-    """Send a response whose size is known: see `_Answer.sending`."""
-    call, size = answer.call, sum(map(len, parts))
-    missing = sum(len(part) for part in parts if isinstance(part, Records))
-    if call is not None and call.takes_parts and (missing or size > JOIN_HERE):
-        answer.fixed = True
-        answer.ended(size)
-        answer.ended = _ignore
+def _send_response_in_steps(
+    response: _PendingResponse, parts: ResponseParts
+) -> Generator[bool | CorruptRecordError, None, None]:
+    """Send a response whose size is known: see `_PendingResponse.send_steps`."""
+    call, size = response.call, sum(map(len, parts))
+    unloaded_bytes = sum(len(part) for part in parts if isinstance(part, ReloadableRecordChunk))
+    if (
+        call is not None
+        and call.supports_partial_messages
+        and (unloaded_bytes or size > MAX_JOIN_BYTES)
+    ):
+        response.is_snapshot_fixed = True
+        response.on_done(size)
+        response.on_done = _ignore_response
         call.begin_message(size)
-        yield from _write(answer, parts, call.send_part, paced_by=call)
+        yield from _write_response_parts(response, parts, call.send_message_part, paced_by=call)
         call.finish()
         return
-    if call is not None and missing:
+    if call is not None and unloaded_bytes:
         budget = call.account.budget
         # What it keeps counts twice against its room, so it could wait for itself.
-        if size > min(budget.limit // 2, budget.soft_limit - budget.retained - answer.memory):
-            answer.refuse(call)
-        while not call.writable(missing):
+        if size > min(budget.limit // 2, budget.soft_limit - budget.retained - response.memory):
+            response.raise_over_budget(call)
+        while not call.can_write(unloaded_bytes):
             yield True
     buffer = BytesIO()
     # Counted at once, so that nobody else takes the room while the records are read.
-    answer.use(missing)
+    response.reserve_memory(unloaded_bytes)
 
-    def keep(data: bytes) -> None:
+    def append_to_buffer(data: bytes) -> None:
         buffer.write(data)
 
-    yield from _write(answer, parts, keep, paced_by=None)
-    answer.count(-answer.memory)  # from now on, the connection counts it
+    yield from _write_response_parts(response, parts, append_to_buffer, paced_by=None)
+    response.adjust_memory_usage(-response.memory)  # from now on, the connection counts it
     message = buffer.getvalue()
-    answer.caller.reply(message)
-    answer.ended(message)
+    response.caller.reply(message)
+    response.on_done(message)
 
 
-def _write(
-    answer: _Answer, parts: Parts, write: Callable[[bytes], None], *, paced_by: Call | None
-) -> Generator[bool | CorruptRecord, None, None]:
+def _write_response_parts(
+    response: _PendingResponse,
+    parts: ResponseParts,
+    write: Callable[[bytes], None],
+    *,
+    paced_by: ServerCall | None,
+) -> Generator[bool | CorruptRecordError, None, None]:
     """Pass the parts to ``write``, and free them. If they go straight to a call, records are read
     only when it is writable."""
     parts.reverse()
-    in_step = 0
+    step_bytes = 0
     while parts:
         part = parts.pop()
-        if isinstance(part, Records):
-            while paced_by is not None and not paced_by.writable(len(part)):
+        if isinstance(part, ReloadableRecordChunk):
+            while paced_by is not None and not paced_by.can_write(len(part)):
                 yield True
-            freed = part.memory
-            data: bytes = yield from retrying(part.read)
+            freed = part.overhead_bytes
+            data: bytes = yield from retry_after_repair(part.reload)
         else:
             freed, data = len(part), part
         if paced_by is not None:
-            answer.count(-min(freed, answer.memory))
+            response.adjust_memory_usage(-min(freed, response.memory))
         write(data)
-        in_step += len(data) + _PART_COST
+        step_bytes += len(data) + _PART_COST_BYTES
         data = part = b""  # not needed while this waits
-        if in_step > JOIN_HERE:
-            in_step = 0
+        if step_bytes > MAX_JOIN_BYTES:
+            step_bytes = 0
             yield False

@@ -1,6 +1,6 @@
 """Represents transactions as flat lists of steps.
 
-A transaction may contain others, nested to any depth. Only `take_apart` walks through them. It
+A transaction may contain others, nested to any depth. Only `flatten_txn` walks through them. It
 returns a flat list, and everything that processes transactions (validation, costs, choosing a
 branch, applying it) is a loop over this list. ``if a: put b, else: (if c: get d)`` becomes:
 
@@ -35,78 +35,84 @@ DELETE: Final = 3
 TXN: Final = 4
 ELSE: Final = 5
 END: Final = 6
-NOTHING: Final = 7
+EMPTY_OP: Final = 7
 """An empty operation, which occurs only in malformed transactions."""
 
-_KINDS: Final = {"request_range": RANGE, "request_put": PUT, "request_delete_range": DELETE}
+_KINDS_BY_FIELD: Final = {
+    "request_range": RANGE,
+    "request_put": PUT,
+    "request_delete_range": DELETE,
+}
 
-Step = tuple[int, Any, int]
+TxnStep = tuple[int, Any, int]
 """``(kind, request, end)``. For RANGE, PUT and DELETE, the request is that operation's; for TXN,
 ELSE and END, it is the transaction itself. For TXN and ELSE, ``end`` is the index of the step that
 ends the branch; otherwise it is 0."""
-Steps = list[Step]
+TxnSteps = list[TxnStep]
 
 
-def take_apart(txn: pb.TxnRequest, most: int = sys.maxsize) -> Steps:
+def flatten_txn(txn: pb.TxnRequest, max_steps: int = sys.maxsize) -> TxnSteps:
     """Return the steps of a transaction in order: both branches, with everything nested in them.
 
     Raises:
-        errors.TooManyOps: there would be more than ``most`` steps. Entries in the log are read
+        errors.TooManyOps: there would be more than ``max_steps`` steps. Entries in the log are read
             without a limit, because the member that proposed them has already checked it.
     """
     # The third element is filled in when the branch ends.
-    steps: Steps = [(TXN, txn, 0)]
+    steps: TxnSteps = [(TXN, txn, 0)]
     # The transactions around the current one, each with its remaining operations, the index of its
     # TXN or ELSE step, and whether that is the ELSE.
-    outer: list[tuple[Any, int, pb.TxnRequest, bool]] = []
-    ops: Any = _branch(txn.success, most - len(steps))
-    begin, in_else = 0, False
+    stack: list[tuple[Any, int, pb.TxnRequest, bool]] = []
+    ops: Any = _iter_branch_ops(txn.success, max_steps - len(steps))
+    branch_start, in_else = 0, False
     while True:
         for op in ops:
             name = op.WhichOneof("request")
             if name == "request_txn":
-                outer.append((ops, begin, txn, in_else))
-                txn, begin, in_else = op.request_txn, len(steps), False
+                stack.append((ops, branch_start, txn, in_else))
+                txn, branch_start, in_else = op.request_txn, len(steps), False
                 steps.append((TXN, txn, 0))
-                ops = _branch(txn.success, most - len(steps))
+                ops = _iter_branch_ops(txn.success, max_steps - len(steps))
                 # The inner transaction comes first. `ops` is an iterator, so the outer one
                 # continues after it.
                 break
-            steps.append((NOTHING, op, 0) if name is None else (_KINDS[name], getattr(op, name), 0))
-            if len(steps) > most:
+            steps.append(
+                (EMPTY_OP, op, 0) if name is None else (_KINDS_BY_FIELD[name], getattr(op, name), 0)
+            )
+            if len(steps) > max_steps:
                 raise errors.TooManyOps
         else:
             if not in_else:
                 # The first branch is complete. If the compares fail, the transaction continues
                 # after the ELSE, which is added now.
-                steps[begin] = (TXN, txn, len(steps))
-                begin, in_else = len(steps), True
+                steps[branch_start] = (TXN, txn, len(steps))
+                branch_start, in_else = len(steps), True
                 steps.append((ELSE, txn, 0))
-                ops = _branch(txn.failure, most - len(steps))
+                ops = _iter_branch_ops(txn.failure, max_steps - len(steps))
             else:
-                steps[begin] = (ELSE, txn, len(steps))
+                steps[branch_start] = (ELSE, txn, len(steps))
                 steps.append((END, txn, 0))
-                if not outer:
+                if not stack:
                     return steps
-                ops, begin, txn, in_else = outer.pop()
+                ops, branch_start, txn, in_else = stack.pop()
 
 
-def _branch(operations: Any, room: int) -> Iterator[Any]:
-    """Return an iterator over the operations of a branch, which may have at most ``room`` of them.
+def _iter_branch_ops(operations: Any, max_ops: int) -> Iterator[Any]:
+    """Return an iterator over the operations of a branch, which may have at most ``max_ops`` of them.
     The number is checked before they are copied: a two-megabyte request can contain a million empty
     operations, and copying them takes seconds."""
-    if len(operations) > room:
+    if len(operations) > max_ops:
         raise errors.TooManyOps
     return iter(operations[:])
 
 
-def is_read_only(steps: Steps) -> bool:
+def is_read_only(steps: TxnSteps) -> bool:
     """Whether a transaction can only read. One that contains another transaction counts as a write,
     even if it only reads, because etcd sends it through the log."""
     return all(kind in (RANGE, ELSE) for kind, _, _ in steps[1:-1])
 
 
-def is_serializable(steps: Steps) -> bool:
+def is_serializable(steps: TxnSteps) -> bool:
     """Whether all ranges of a read-only transaction are serializable, so that it needs no
     ReadIndex."""
     return all(request.serializable for kind, request, _ in steps if kind == RANGE)

@@ -1,7 +1,7 @@
 """Checks whether a user may make a request.
 
 For writes, every member checks this when it applies the log entry. For reads, watches and leases,
-the member that serves the request checks it. `touches` determines which keys a request reads and
+the member that serves the request checks it. `get_key_accesses` determines which keys a request reads and
 writes.
 """
 
@@ -12,15 +12,15 @@ from typing import Any, Final
 
 from kvorum.common import errors
 from kvorum.common.types import LeaseID, Principal
-from kvorum.member.auth import AuthStore, Rights
+from kvorum.member.auth import AuthStore, UserPermissions
 from kvorum.member.lease.lessor import Lessor
-from kvorum.member.server.kv.touches import KINDS_ON_KEYS, NO_LEASE, Touch, touches
+from kvorum.member.server.kv.touches import KV_REQUEST_KINDS, NO_LEASE, KeyAccess, get_key_accesses
 
-MAX_REMEMBERED: Final = 100_000
-"""Number of leases for which `Permissions` caches a user who may write all their keys."""
+MAX_CACHED_LEASES: Final = 100_000
+"""Number of leases for which `PermissionChecker` caches a user who may write all their keys."""
 
 
-class Permissions:
+class PermissionChecker:
     """Checks requests against users and roles. While authentication is disabled, everything is
     allowed.
 
@@ -33,21 +33,21 @@ class Permissions:
     def __init__(self, auth: AuthStore, lessor: Lessor) -> None:
         self._auth = auth
         self._lessor = lessor
-        self._writers: dict[LeaseID, tuple[str, int]] = {}
+        self._lease_writers: dict[LeaseID, tuple[str, int]] = {}
         """For each lease, the user who may write all its keys, and the auth revision at which this
         was checked."""
 
-    def forget(self) -> None:
+    def clear_cache(self) -> None:
         """Clear the cache, because a leader's snapshot has replaced the leases."""
-        self._writers.clear()
+        self._lease_writers.clear()
 
     def check(self, kind: str, request: Any, principal: Principal) -> None:
         """Raise an `EtcdError` if the principal may not make a request of this kind."""
         auth = self._auth
         if not auth.enabled:
             return
-        if kind in KINDS_ON_KEYS:
-            self.check_touches(touches(kind, request), principal)
+        if kind in KV_REQUEST_KINDS:
+            self.check_key_accesses(get_key_accesses(kind, request), principal)
         elif kind == "auth_user_get":
             # All users may query their own user and roles.
             if request.name != principal.user:
@@ -62,29 +62,31 @@ class Permissions:
         elif kind.startswith("auth_") and kind != "auth_status":
             auth.check_root(principal)
 
-    def check_touches(self, touched: Iterable[Touch], principal: Principal) -> None:
+    def check_key_accesses(self, accesses: Iterable[KeyAccess], principal: Principal) -> None:
         """Raise an `EtcdError` unless the principal may read and write all these keys."""
         if not self._auth.enabled:
             return
-        for writes, key, range_end, lease in touched:
-            rights = self._auth.rights_of(principal)
+        for is_write, key, range_end, lease in accesses:
+            permissions = self._auth.get_user_permissions(principal)
             if lease:
-                self._check_lease(lease, rights, principal.user)
-            elif not rights.allows(key, range_end, write=writes):
+                self._check_lease_keys_writable(lease, permissions, principal.user)
+            elif not permissions.allows(key, range_end, write=is_write):
                 raise errors.PermissionDenied
 
-    def _check_lease(self, lease: LeaseID, rights: Rights, user: str) -> None:
-        writers, writer = self._writers, (user, self._auth.revision)
-        if rights.is_root:
+    def _check_lease_keys_writable(
+        self, lease: LeaseID, permissions: UserPermissions, user: str
+    ) -> None:
+        writers, writer = self._lease_writers, (user, self._auth.revision)
+        if permissions.is_root:
             # Root may attach keys that the cached user must not write, so that user must be checked
             # again.
             writers.pop(lease, None)
         elif writers.get(lease) != writer:
-            if not all(key in rights.write.keys for key in self.keys_of(lease)):
+            if not all(key in permissions.write.keys for key in self.get_lease_keys(lease)):
                 raise errors.PermissionDenied
             # Clearing the cache is simpler than finding the oldest entry, and costs one more check
             # per lease.
-            if len(writers) >= MAX_REMEMBERED:
+            if len(writers) >= MAX_CACHED_LEASES:
                 writers.clear()
             writers[lease] = writer
 
@@ -92,17 +94,17 @@ class Permissions:
         """Raise an `EtcdError` unless the principal may write every key attached to a lease. This
         is required because revoking or renewing a lease determines when its keys are deleted."""
         # As in etcd, anyone may revoke a lease without keys.
-        if self._auth.enabled and self.keys_of(lease) and not self._auth.is_root(principal):
-            self.check_touches(((True, b"", b"", lease),), principal)
+        if self._auth.enabled and self.get_lease_keys(lease) and not self._auth.is_root(principal):
+            self.check_key_accesses(((True, b"", b"", lease),), principal)
 
-    def check_reading(self, keys: Iterable[bytes], principal: Principal) -> None:
+    def check_keys_readable(self, keys: Iterable[bytes], principal: Principal) -> None:
         """Raise an `EtcdError` unless the principal may read each of these keys."""
         if self._auth.enabled and not self._auth.is_root(principal):
             for key in keys:
-                self.check_touches(((False, key, b"", NO_LEASE),), principal)
+                self.check_key_accesses(((False, key, b"", NO_LEASE),), principal)
 
-    def keys_of(self, lease: LeaseID) -> Collection[bytes]:
+    def get_lease_keys(self, lease: LeaseID) -> Collection[bytes]:
         """Return the keys that are currently attached to a lease, or none if the lease does not
         exist."""
-        found = self._lessor.get(lease)
-        return () if found is None else found.keys or ()
+        lease_state = self._lessor.get(lease)
+        return () if lease_state is None else lease_state.keys or ()

@@ -11,11 +11,11 @@ from kvorum.common.pb import etcdserverpb as pb
 
 _KEY_TAG: Final = 0x0A
 _VALUE_TAG: Final = 0x12
-_ONE_BYTE: Final = 128
+_ONE_BYTE_VARINT_LIMIT: Final = 128
 """Lengths below this are encoded in one byte."""
 
 
-class PlainPut:
+class SimplePutRequest:
     """A valid put without a lease or any option. ``encoded`` is exactly what a protobuf encoder
     writes for it, so it can enter the log as it is."""
 
@@ -25,10 +25,10 @@ class PlainPut:
         self.encoded = encoded
 
 
-def parse_put(message: bytes) -> PlainPut | pb.PutRequest:
+def parse_put(message: bytes) -> SimplePutRequest | pb.PutRequest:
     """Parse a PutRequest. Raises DecodeError.
 
-    The result is a `PlainPut` if the message has this form, with a key of 1 to 127 bytes and a
+    The result is a `SimplePutRequest` if the message has this form, with a key of 1 to 127 bytes and a
     value of 1 to 16,383 bytes::
 
         0a length key 12 length value
@@ -37,15 +37,15 @@ def parse_put(message: bytes) -> PlainPut | pb.PutRequest:
     leaves no space for anything that only some parsers accept.
     """
     size = len(message)
-    if size > 4 and message[0] == _KEY_TAG and 0 < message[1] < _ONE_BYTE:
+    if size > 4 and message[0] == _KEY_TAG and 0 < message[1] < _ONE_BYTE_VARINT_LIMIT:
         key_end = 2 + message[1]
         if key_end + 2 < size and message[key_end] == _VALUE_TAG:
             length, start = message[key_end + 1], key_end + 2
             is_shortest = True
-            if length >= _ONE_BYTE:
+            if length >= _ONE_BYTE_VARINT_LIMIT:
                 high = message[start]
-                is_shortest = 0 < high < _ONE_BYTE
+                is_shortest = 0 < high < _ONE_BYTE_VARINT_LIMIT
                 length, start = high << 7 | length & 127, start + 1
             if is_shortest and start + length == size:
-                return PlainPut(message[2:key_end], message[start:], message)
+                return SimplePutRequest(message[2:key_end], message[start:], message)
     return pb.PutRequest.FromString(message)

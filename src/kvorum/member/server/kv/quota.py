@@ -6,82 +6,82 @@ from __future__ import annotations
 from typing import Final, Protocol
 
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.server.kv.operations import ELSE, END, PUT, TXN, Steps
-from kvorum.member.server.kv.puts import PlainPut
+from kvorum.member.server.kv.operations import ELSE, END, PUT, TXN, TxnSteps
+from kvorum.member.server.kv.puts import SimplePutRequest
 
-DEFAULT_QUOTA: Final = 2 * 1024**3
-KEY_OVERHEAD: Final = 256
+DEFAULT_QUOTA_BYTES: Final = 2 * 1024**3
+KEY_OVERHEAD_BYTES: Final = 256
 """Bytes that etcd adds to the size of each key and value."""
-LEASE_COST: Final = 64
+LEASE_COST_BYTES: Final = 64
 
 # More than one batch of requests can write.
-_AMPLE: Final = 64 * 1024 * 1024
+_HEADROOM_BYTES: Final = 64 * 1024 * 1024
 
 
-class Sized(Protocol):
+class SizedBackend(Protocol):
     @property
-    def uncommitted(self) -> int:
+    def uncommitted_bytes(self) -> int:
         """Bytes that were written, but are not yet included in `size`."""
 
     def size(self) -> int: ...
 
 
-class Quota:
+class BackendQuota:
     """Compares the size of the backend, plus the cost of a request, with the limit.
 
     ``limit`` is ``--quota-backend-bytes``: 0 means the default of 2 GiB, and a negative number
-    means no limit. ``ample`` is true while even a whole batch of requests could not reach the
-    limit, so that the cost of individual requests does not matter. The owner calls `recheck` after
-    each applied batch, and `refresh` after each commit, because only commits change the size of the
+    means no limit. ``has_headroom`` is true while even a whole batch of requests could not reach the
+    limit, so that the cost of individual requests does not matter. The owner calls `update_headroom` after
+    each applied batch, and `refresh_size` after each commit, because only commits change the size of the
     file.
     """
 
-    def __init__(self, backend: Sized, limit: int) -> None:
+    def __init__(self, backend: SizedBackend, limit: int) -> None:
         self._backend = backend
-        self.limit = DEFAULT_QUOTA if limit == 0 else limit
-        self.refresh()
+        self.limit = DEFAULT_QUOTA_BYTES if limit == 0 else limit
+        self.refresh_size()
 
-    def refresh(self) -> None:
+    def refresh_size(self) -> None:
         """Update the size of the backend after a commit."""
         self._size = self._backend.size()
-        self.recheck()
+        self.update_headroom()
 
-    def recheck(self) -> None:
-        """Update `ample` after entries were applied."""
-        self.ample = self.limit < 0 or self._used() + _AMPLE < self.limit
+    def update_headroom(self) -> None:
+        """Update `has_headroom` after entries were applied."""
+        self.has_headroom = self.limit < 0 or self._get_used_bytes() + _HEADROOM_BYTES < self.limit
 
-    def _used(self) -> int:
+    def _get_used_bytes(self) -> int:
         # Without the second part, everything written between two commits would be free.
-        return self._size + self._backend.uncommitted
+        return self._size + self._backend.uncommitted_bytes
 
     def allows(self, cost: int) -> bool:
         """Whether a request of this cost fits. A request without cost is always allowed, because
         deletes must be possible when the quota is used up."""
-        return self.ample or cost == 0 or self._used() + cost < self.limit
+        return self.has_headroom or cost == 0 or self._get_used_bytes() + cost < self.limit
 
 
-def put_cost(put: PlainPut | pb.PutRequest) -> int:
+def put_quota_cost(put: SimplePutRequest | pb.PutRequest) -> int:
     """Return the cost of a put, in bytes."""
-    return KEY_OVERHEAD + len(put.key) + len(put.value)
+    return KEY_OVERHEAD_BYTES + len(put.key) + len(put.value)
 
 
-def txn_cost(steps: Steps) -> int:
+def txn_quota_cost(steps: TxnSteps) -> int:
     """Return the cost of a transaction, in bytes. For each transaction in it, the more expensive
     branch counts, as in etcd."""
     # For each transaction around the current one: the cost of its first branch, and that of its
     # current branch so far.
-    outer: list[tuple[int, int]] = []
-    first = cost = 0
+    stack: list[tuple[int, int]] = []
+    then_cost = cost = 0
     for kind, request, _ in steps:
         if kind == PUT:
-            cost += put_cost(request)
+            cost += put_quota_cost(request)
         elif kind == TXN:
-            outer.append((first, cost))
+            stack.append((then_cost, cost))
             cost = 0
         elif kind == ELSE:
-            first, cost = cost, 0
+            then_cost, cost = cost, 0
         elif kind == END:
-            dearer = max(first, cost)
-            first, cost = outer.pop()
-            cost += dearer
+            max_cost = max(then_cost, cost)
+            then_cost, cost = stack.pop()
+            cost += max_cost
     return cost

@@ -2,7 +2,7 @@
 RangeResponse.
 
 Ranges in the order of the keys, which are nearly all, are read and copied without decoding the
-records. Ranges that are filtered or sorted by another field go through `walk`. It uses only the
+records. Ranges that are filtered or sorted by another field go through `execute_range_in_steps`. It uses only the
 revisions in the index as long as possible, and decodes only the records whose content it needs.
 """
 
@@ -17,53 +17,53 @@ from typing import Any, Final
 
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import mvccpb
-from kvorum.common.pb.wire import int64_field, varint
+from kvorum.common.pb.wire import encode_int64_field, encode_varint
 from kvorum.common.types import Revision, RevKey
-from kvorum.member.backend import CorruptRecord, cut
-from kvorum.member.mvcc.kv import without_value
-from kvorum.member.mvcc.reading import Moment
-from kvorum.member.mvcc.revision import before
+from kvorum.member.backend import CorruptRecordError, split_into_chunks
+from kvorum.member.mvcc.kv import strip_value
+from kvorum.member.mvcc.reading import StoreSnapshot
+from kvorum.member.mvcc.revision import rev_lower_bound
 from kvorum.member.mvcc.store import Store
 
-NO_END: Final = b""
-MORE: Final = b"\x18\x01"
+NO_RANGE_END: Final = b""
+MORE_FIELD: Final = b"\x18\x01"
 """The field ``more`` of a RangeResponse, set to true."""
 _NO_LIMIT: Final = (1 << 63) - 1
-MANY: Final = 1000
+KEYS_PER_STEP: Final = 1000
 """Number of keys that are read without a pause. This takes one or two milliseconds."""
-STEP_BYTES: Final = 1 << 20
+BYTES_PER_STEP: Final = 1 << 20
 """Size of the records that one step of a long range reads, in bytes. This takes a millisecond or
 two. A put has to wait for several steps."""
-FEW_SIZES: Final = 4
+MAX_DISTINCT_SIZES: Final = 4
 """If the records of a response have at most this many different sizes, neighboring records probably
 have the same size, and are encoded in runs."""
 # A revision in the index starts with its main revision, in 8 bytes.
-_MAIN_BYTES: Final = 8
+_MAIN_REVISION_BYTES: Final = 8
 # Sorts after every revision.
-_ABOVE_ALL: Final = b"\xff"
-_CREATED: Final = attrgetter("create_revision")
+_MAX_REV_KEY: Final = b"\xff"
+_GET_CREATE_REVISION: Final = attrgetter("create_revision")
 # Stored separately, because the protobuf library takes half a microsecond to look one up.
 _BY_KEY: Final = int(pb.RangeRequest.KEY)
 _BY_VALUE: Final = int(pb.RangeRequest.VALUE)
 _DESCENDING: Final = int(pb.RangeRequest.DESCEND)
 _SORT_KEYS: Final[dict[int, Callable[[mvccpb.KeyValue], Any]]] = {
     pb.RangeRequest.VERSION: attrgetter("version"),
-    pb.RangeRequest.CREATE: _CREATED,
+    pb.RangeRequest.CREATE: _GET_CREATE_REVISION,
     pb.RangeRequest.VALUE: attrgetter("value"),
 }
 
-LoadRecords = Callable[[Sequence[bytes]], list[bytes]]
+RecordLoader = Callable[[Sequence[bytes]], list[bytes]]
 """Returns the records of some revisions, in the same order."""
-KEY_MEMORY: Final = 64
+KEY_MEMORY_BYTES: Final = 64
 """The bytes for the revision of a key in a list."""
-_TUPLE_MEMORY: Final = 96  # for sorting, with a number or the overhead of a value
+_TUPLE_MEMORY_BYTES: Final = 96  # for sorting, with a number or the overhead of a value
 
 
-class Records:
+class ReloadableRecordChunk:
     """A part of a response that consists of records. Its ``data`` can be dropped to save memory,
     and read again when it is sent."""
 
-    def __init__(self, revs: list[RevKey], load: LoadRecords, prefix: bytes) -> None:
+    def __init__(self, revs: list[RevKey], load: RecordLoader, prefix: bytes) -> None:
         self._load = load
         self._prefix = prefix
         self._count = len(revs)
@@ -75,45 +75,46 @@ class Records:
         return self._size
 
     @property
-    def memory(self) -> int:
+    def overhead_bytes(self) -> int:
         """The bytes that it needs without its data."""
-        return len(self._revs) + 4 * KEY_MEMORY
+        return len(self._revs) + 4 * KEY_MEMORY_BYTES
 
-    def drop(self) -> None:
+    def drop_data(self) -> None:
         self.data = b""
 
-    def read(self) -> bytes:
+    def reload(self) -> bytes:
         """Return the data. Raises CorruptRecord."""
         revs, size = self._revs, len(self._revs) // self._count
         data = encode_kvs(
-            self._load([revs[at : at + size] for at in range(0, len(revs), size)]), self._prefix
+            self._load([revs[offset : offset + size] for offset in range(0, len(revs), size)]),
+            self._prefix,
         )
         assert len(data) == self._size, (len(data), self._size)
         return data
 
 
-Parts = list[bytes | Records]
-Step = int | Records | CorruptRecord | None
-Walk = Generator[Step, None, Parts]
+ResponseParts = list[bytes | ReloadableRecordChunk]
+ReadStep = int | ReloadableRecordChunk | CorruptRecordError | None
+ReadSteps = Generator[ReadStep, None, ResponseParts]
 """A generator that builds a response in steps, and returns its parts. After each step (a
-``yield``), other requests may read and write. A step yields the `Records` that it has read, which
+``yield``), other requests may read and write. A step yields the `ReloadableRecordChunk` that it has read, which
 the caller may drop, or else the number of bytes by which its memory has grown or shrunk. If it
-yields a `CorruptRecord`, the next step must wait for the repair."""
+yields a `CorruptRecordError`, the next step must wait for the repair."""
 
 
-def join_parts(parts: Parts) -> bytes:
+def join_response_parts(parts: ResponseParts) -> bytes:
     """Return a whole response. Raises CorruptRecord."""
-    return b"".join([part if isinstance(part, bytes) else part.read() for part in parts])
+    return b"".join([part if isinstance(part, bytes) else part.reload() for part in parts])
 
 
-def retrying(read: Callable[[], Any]) -> Generator[CorruptRecord, None, Any]:
-    """Return the result of ``read`` as a part of a `Walk`, which an exception would end."""
+def retry_after_repair(read: Callable[[], Any]) -> Generator[CorruptRecordError, None, Any]:
+    """Return the result of ``read`` as a part of a `ReadSteps`, which an exception would end."""
     while True:
         try:
             return read()
-        except CorruptRecord as error:
-            damage = error
-        yield damage
+        except CorruptRecordError as error:
+            corruption = error
+        yield corruption
 
 
 def has_default_order(request: pb.RangeRequest) -> bool:
@@ -138,36 +139,36 @@ def execute_range(store: Store, request: pb.RangeRequest) -> tuple[bytes, Revisi
     Raises:
         errors.FutureRev, errors.Compacted: the requested revision does not exist yet, or no longer
             exists.
-        LargeRead: the range is too large to read at once, and must be read in steps (`walk`).
+        LargeRead: the range is too large to read at once, and must be read in steps (`execute_range_in_steps`).
     """
     key, end, rev = request.key, request.range_end, request.revision
     # The index knows the count, so no record is read.
     if request.count_only:
-        found = store.count(key, end, rev)
-        return int64_field(4, found.count), store.rev
+        result = store.count(key, end, rev)
+        return encode_int64_field(4, result.count), store.rev
     keys_only, has_filters = request.keys_only, has_revision_filters(request)
     if not (end or keys_only or has_filters):
         # A single key has no order or limit, and reading each field takes 1% of such a request.
-        found = store.range_kvs(key, end, limit=0, rev=rev)
-        return encode_kvs(found.kvs) + int64_field(4, found.count), store.rev
+        result = store.range_kvs(key, end, limit=0, rev=rev)
+        return encode_kvs(result.kvs) + encode_int64_field(4, result.count), store.rev
     # Fetch one key more than the limit, to find out whether there are more.
     limit = request.limit
-    fetch = limit + 1 if 0 < limit < _NO_LIMIT else 0
+    fetch_limit = limit + 1 if 0 < limit < _NO_LIMIT else 0
     if has_filters or not has_default_order(request):
-        if not (fetch and _is_quick(request, store.rev)):
-            return _at_once(store, request)
-        found = store.last(key, end, fetch)
+        if not (fetch_limit and _is_constant_time_range(request, store.rev)):
+            return _execute_range_without_yielding(store, request)
+        result = store.range_descending(key, end, fetch_limit)
     else:
-        found = store.range_kvs(key, end, limit=fetch, rev=rev)
-    kvs = list(map(without_value, found.kvs)) if keys_only else found.kvs
+        result = store.range_kvs(key, end, limit=fetch_limit, rev=rev)
+    kvs = list(map(strip_value, result.kvs)) if keys_only else result.kvs
     more = b""
     if 0 < limit < len(kvs):
         kvs = kvs[:limit]
-        more = MORE
-    return b"%b%b%b" % (encode_kvs(kvs), more, int64_field(4, found.count)), store.rev
+        more = MORE_FIELD
+    return b"%b%b%b" % (encode_kvs(kvs), more, encode_int64_field(4, result.count)), store.rev
 
 
-def first_pairs(store: Store, request: pb.RangeRequest) -> tuple[list[bytes], bool]:
+def read_first_kvs(store: Store, request: pb.RangeRequest) -> tuple[list[bytes], bool]:
     """Return the first key-value pairs of a range, up to its limit, and whether there are more.
     Unlike `execute_range`, this does not count the keys of the range, which at an older revision
     would require iterating over all of them.
@@ -178,28 +179,32 @@ def first_pairs(store: Store, request: pb.RangeRequest) -> tuple[list[bytes], bo
     """
     revs: list[RevKey] = []
     limit = request.limit
-    for some in store.slices(request.key, request.range_end, request.revision, limit + 1):
-        revs += some
+    for batch in store.iter_revision_batches(
+        request.key, request.range_end, request.revision, limit + 1
+    ):
+        revs += batch
         if len(revs) > limit:
             break
-    return _shown(request, store.records(revs[:limit])), len(revs) > limit
+    return _apply_keys_only(request, store.read_records(revs[:limit])), len(revs) > limit
 
 
-def is_long(store: Store, request: pb.RangeRequest) -> bool:
+def is_large_range(store: Store, request: pb.RangeRequest) -> bool:
     """Whether reading a range at once would keep other clients waiting, because it has too many
     keys."""
     if not request.range_end:
         return False
-    if _is_quick(request, store.rev) and (request.count_only or request.limit <= MANY):
+    if _is_constant_time_range(request, store.rev) and (
+        request.count_only or request.limit <= KEYS_PER_STEP
+    ):
         return False
-    return store.index.width(request.key, request.range_end) > MANY
+    return store.index.estimate_keys_to_scan(request.key, request.range_end) > KEYS_PER_STEP
 
 
-def _is_quick(request: pb.RangeRequest, now: Revision) -> bool:
+def _is_constant_time_range(request: pb.RangeRequest, current_rev: Revision) -> bool:
     """Whether a range takes the same time no matter how many keys it contains. This is true if it
     only counts the current keys, or takes a few of them from one end."""
     # At an older revision, the history of each key must be searched.
-    return (request.revision <= 0 or request.revision == now) and (
+    return (request.revision <= 0 or request.revision == current_rev) and (
         request.count_only
         or (
             request.limit > 0
@@ -209,36 +214,40 @@ def _is_quick(request: pb.RangeRequest, now: Revision) -> bool:
     )
 
 
-def _at_once(store: Store, request: pb.RangeRequest) -> tuple[bytes, Revision]:
-    """Execute a range with `_walk` without a pause, for ranges that are known to be short."""
-    slices = store.slices(request.key, request.range_end, request.revision)
-    steps = _walk(request, slices, store.records, _NO_LIMIT)
+def _execute_range_without_yielding(
+    store: Store, request: pb.RangeRequest
+) -> tuple[bytes, Revision]:
+    """Execute a range with `_iter_range_steps` without a pause, for ranges that are known to be short."""
+    slices = store.iter_revision_batches(request.key, request.range_end, request.revision)
+    steps = _iter_range_steps(request, slices, store.read_records, _NO_LIMIT)
     while True:
         try:
             step = next(steps)
-        except StopIteration as end:
-            return join_parts(end.value), store.rev
-        if isinstance(step, CorruptRecord):
+        except StopIteration as stop:
+            return join_response_parts(stop.value), store.rev
+        if isinstance(step, CorruptRecordError):
             raise step
 
 
-def walk(moment: Moment, request: pb.RangeRequest, load: LoadRecords, largest: int) -> Walk:
-    """Execute any range at a given moment, in steps of a millisecond or two. ``largest`` is the
+def execute_range_in_steps(
+    snapshot: StoreSnapshot, request: pb.RangeRequest, load: RecordLoader, max_record_size: int
+) -> ReadSteps:
+    """Execute any range at a given moment, in steps of a millisecond or two. ``max_record_size`` is the
     size of the largest record in the store, in bytes."""
-    slices = moment.slices(request.key, request.range_end, MANY)
-    return _walk(request, slices, load, pace(largest))
+    slices = snapshot.iter_revision_batches(request.key, request.range_end, KEYS_PER_STEP)
+    return _iter_range_steps(request, slices, load, compute_records_per_step(max_record_size))
 
 
-def pace(largest: int) -> int:
-    """Return how many records may be read in one step if each of them could have ``largest``
+def compute_records_per_step(max_record_size: int) -> int:
+    """Return how many records may be read in one step if each of them could have ``max_record_size``
     bytes."""
-    return max(1, min(MANY, STEP_BYTES // (largest or 1)))
+    return max(1, min(KEYS_PER_STEP, BYTES_PER_STEP // (max_record_size or 1)))
 
 
-def _walk(
-    request: pb.RangeRequest, slices: Iterator[list[RevKey]], load: LoadRecords, records: int
-) -> Walk:
-    """Execute a range in steps. ``records`` is the number of records read in one step.
+def _iter_range_steps(
+    request: pb.RangeRequest, slices: Iterator[list[RevKey]], load: RecordLoader, batch_size: int
+) -> ReadSteps:
+    """Execute a range in steps. ``batch_size`` is the number of records read in one step.
 
     First, the revisions of all keys are collected in sorted runs, one for each slice of the index.
     Then the runs are merged, and only the records that belong in the response are read.
@@ -247,7 +256,7 @@ def _walk(
     # If no order is given, etcd sorts after it has applied the limit, so only the first keys count,
     # whatever the sort target is.
     unordered = request.sort_order == pb.RangeRequest.NONE and not has_revision_filters(request)
-    room = limit + 1 if unordered else _NO_LIMIT
+    remaining = limit + 1 if unordered else _NO_LIMIT
     count = 0
     runs: list[list[Any]] = []
     memory = 0
@@ -255,66 +264,72 @@ def _walk(
     for revs in slices:
         # The count includes the whole range, regardless of the limit and the filters.
         count += len(revs)
-        if room > 0 and not request.count_only:
+        if remaining > 0 and not request.count_only:
             run: list[Any] = []
-            counted = 0
-            for some in cut(iter(revs[:room]), records):
-                sortable: list[Any] = yield from retrying(partial(_sortable, request, some, load))
-                run += sortable
-                size = _memory_of(sortable, request.sort_target)
+            charged = 0
+            for batch in split_into_chunks(iter(revs[:remaining]), batch_size):
+                items: list[Any] = yield from retry_after_repair(
+                    partial(_build_sort_items, request, batch, load)
+                )
+                run += items
+                size = _estimate_sort_memory(items, request.sort_target)
                 if by_value and len(run) > 2 * limit:  # the values of a slice can be gigabytes
-                    run = _in_order(request, run)
-                    size = _memory_of(run, request.sort_target) - counted
-                counted += size
+                    run = _sort_and_limit_run(request, run)
+                    size = _estimate_sort_memory(run, request.sort_target) - charged
+                charged += size
                 yield size
             # Each run is sorted separately, because sorting everything at the end would take too
             # long for one step.
-            runs.append(_in_order(request, run))
-            size = _memory_of(runs[-1], request.sort_target)
+            runs.append(_sort_and_limit_run(request, run))
+            size = _estimate_sort_memory(runs[-1], request.sort_target)
             memory += size
-            room -= len(revs)
-            yield size - counted
+            remaining -= len(revs)
+            yield size - charged
         else:
             yield None
-    ordered = _merged(request, runs)
-    wanted = cut(islice(ordered, limit), records)
-    parts = yield from read_slowly(wanted, lambda revs: _shown(request, load(revs)))
-    # The result includes one more than the limit, see `_in_order`.
+    ordered = _merge_sorted_runs(request, runs)
+    batches = split_into_chunks(islice(ordered, limit), batch_size)
+    parts = yield from read_records_in_steps(
+        batches, lambda revs: _apply_keys_only(request, load(revs))
+    )
+    # The result includes one more than the limit, see `_sort_and_limit_run`.
     if next(ordered, None) is not None:
-        parts.append(MORE)
-    parts.append(int64_field(4, count))
+        parts.append(MORE_FIELD)
+    parts.append(encode_int64_field(4, count))
     yield -memory
     return parts
 
 
-def _memory_of(run: list[Any], target: int) -> int:
-    """Return the bytes that a result of `_sortable` needs."""
+def _estimate_sort_memory(run: list[Any], target: int) -> int:
+    """Return the bytes that a result of `_build_sort_items` needs."""
     if target == _BY_KEY:
-        return len(run) * KEY_MEMORY
-    size = len(run) * (KEY_MEMORY + _TUPLE_MEMORY)
+        return len(run) * KEY_MEMORY_BYTES
+    size = len(run) * (KEY_MEMORY_BYTES + _TUPLE_MEMORY_BYTES)
     if target == _BY_VALUE:
         for value, _ in run:
             size += len(value)
     return size
 
 
-def _sortable(request: pb.RangeRequest, revs: list[RevKey], load: LoadRecords) -> list[Any]:
+def _build_sort_items(
+    request: pb.RangeRequest, revs: list[RevKey], load: RecordLoader
+) -> list[Any]:
     """Return what is needed to sort some key-value pairs: their revisions, or tuples of the value
     to sort by and the revision."""
     if has_revision_filters(request):
-        revs = _passing(request, revs, load)
+        revs = _apply_revision_filters(request, revs, load)
     target = request.sort_target
     if target == _BY_KEY:
         return revs
     # The revision itself says when the pair was modified, so no record is read.
     if target == pb.RangeRequest.MOD:
-        return [(rev[:_MAIN_BYTES], rev) for rev in revs]
+        return [(rev[:_MAIN_REVISION_BYTES], rev) for rev in revs]
     keys = map(_SORT_KEYS[target], map(mvccpb.KeyValue.FromString, load(revs)))
     return list(zip(keys, revs, strict=True))
 
 
-def _in_order(request: pb.RangeRequest, run: list[Any]) -> list[Any]:
-    """Sort the result of `_sortable` for one run of keys. Keep no more than the request can
+def _sort_and_limit_run(request: pb.RangeRequest, run: list[Any]) -> list[Any]:
+    """Sort the result of `_build_sort_items` for one run of keys. Keep no more than the request can
     return."""
     if request.sort_target == _BY_KEY:
         return run
@@ -322,7 +337,7 @@ def _in_order(request: pb.RangeRequest, run: list[Any]) -> list[Any]:
     return run[: request.limit + 1] if request.limit > 0 else run
 
 
-def _merged(request: pb.RangeRequest, runs: list[list[Any]]) -> Iterator[RevKey]:
+def _merge_sorted_runs(request: pb.RangeRequest, runs: list[list[Any]]) -> Iterator[RevKey]:
     """Return the revisions of all runs, in the requested order. Key-value pairs with equal sort
     values stay in the order of their keys."""
     descending = request.sort_order == _DESCENDING
@@ -333,22 +348,28 @@ def _merged(request: pb.RangeRequest, runs: list[list[Any]]) -> Iterator[RevKey]
     return chain.from_iterable(runs)
 
 
-def _passing(request: pb.RangeRequest, revs: list[RevKey], load: LoadRecords) -> list[RevKey]:
+def _apply_revision_filters(
+    request: pb.RangeRequest, revs: list[RevKey], load: RecordLoader
+) -> list[RevKey]:
     """Return the revisions of the key-value pairs that pass the request's four filters. A bound of
     0 means no limit."""
     # Revisions are compared as bytes, which sort in the same order as the numbers.
-    low = before(max(request.min_mod_revision, 0))
-    high = before(max(request.max_mod_revision + 1, 0)) if request.max_mod_revision else _ABOVE_ALL
+    low = rev_lower_bound(max(request.min_mod_revision, 0))
+    high = (
+        rev_lower_bound(max(request.max_mod_revision + 1, 0))
+        if request.max_mod_revision
+        else _MAX_REV_KEY
+    )
     revs = [rev for rev in revs if low <= rev < high]
     # Only the record contains the create revision.
     if not (request.min_create_revision or request.max_create_revision):
         return revs
     first, last = request.min_create_revision, request.max_create_revision or _NO_LIMIT
-    created = map(_CREATED, map(mvccpb.KeyValue.FromString, load(revs)))
+    created = map(_GET_CREATE_REVISION, map(mvccpb.KeyValue.FromString, load(revs)))
     return [rev for rev, main in zip(revs, created, strict=True) if first <= main <= last]
 
 
-def _shown(request: pb.RangeRequest, kvs: list[bytes]) -> list[bytes]:
+def _apply_keys_only(request: pb.RangeRequest, kvs: list[bytes]) -> list[bytes]:
     """Return the records in the form that the client requested: without values for
     ``keys_only``."""
     if not request.keys_only:
@@ -356,32 +377,34 @@ def _shown(request: pb.RangeRequest, kvs: list[bytes]) -> list[bytes]:
     # For such a range, etcd reads the whole pairs and removes only the value at the end. So this
     # response includes the lease, unlike other responses without values.
     by_value = request.sort_target == _BY_VALUE
-    return list(map(_without_value_alone if by_value else without_value, kvs))
+    return list(map(_strip_value_keep_lease if by_value else strip_value, kvs))
 
 
-def _without_value_alone(kv: bytes) -> bytes:
+def _strip_value_keep_lease(kv: bytes) -> bytes:
     message = mvccpb.KeyValue.FromString(kv)
     message.ClearField("value")
     return message.SerializeToString()
 
 
-def read_slowly(
-    batches: Iterable[list[RevKey]], load: LoadRecords, prefix: bytes = b"\x12"
-) -> Walk:
+def read_records_in_steps(
+    batches: Iterable[list[RevKey]], load: RecordLoader, prefix: bytes = b"\x12"
+) -> ReadSteps:
     """Load records and encode them as `encode_kvs` does, one batch per step.
 
     The last batch is read first. The parts of a response are freed from first to last, and the C
     library can only return memory at the end of the heap. If the last part were at the end, the
     memory of all parts would be returned at once with that part, which takes 30 ms for 300 MB.
     """
-    waiting: list[list[RevKey]] = []
+    pending: list[list[RevKey]] = []
     for revs in batches:
         if revs:
-            waiting.append(revs)
+            pending.append(revs)
         yield None
-    parts: Parts = []
-    while waiting:
-        part: Records = yield from retrying(partial(Records, waiting.pop(), load, prefix))
+    parts: ResponseParts = []
+    while pending:
+        part: ReloadableRecordChunk = yield from retry_after_repair(
+            partial(ReloadableRecordChunk, pending.pop(), load, prefix)
+        )
         yield part
         parts.append(part.data or part)
     parts.reverse()
@@ -393,9 +416,9 @@ def encode_kvs(kvs: list[bytes], prefix: bytes = b"\x12") -> bytes:
     length."""
     # Most responses have a single key-value pair.
     if len(kvs) == 1:
-        return b"%b%b%b" % (prefix, varint(len(kvs[0])), kvs[0])
-    heads = {length: prefix + varint(length) for length in set(map(len, kvs))}
-    if len(heads) > FEW_SIZES:
-        return b"".join([part for kv in kvs for part in (heads[len(kv)], kv)])
+        return b"%b%b%b" % (prefix, encode_varint(len(kvs[0])), kvs[0])
+    prefixes = {length: prefix + encode_varint(length) for length in set(map(len, kvs))}
+    if len(prefixes) > MAX_DISTINCT_SIZES:
+        return b"".join([part for kv in kvs for part in (prefixes[len(kv)], kv)])
     # Tables often have values of the same size. A run of such records is joined in one call.
-    return b"".join([heads[size] + heads[size].join(run) for size, run in groupby(kvs, len)])
+    return b"".join([prefixes[size] + prefixes[size].join(run) for size, run in groupby(kvs, len)])

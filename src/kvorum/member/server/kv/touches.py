@@ -11,63 +11,67 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 from kvorum.common.types import LeaseID
-from kvorum.member.server.kv.operations import DELETE, PUT, RANGE, TXN, Steps
-from kvorum.member.server.kv.puts import PlainPut
+from kvorum.member.server.kv.operations import DELETE, PUT, RANGE, TXN, TxnSteps
+from kvorum.member.server.kv.puts import SimplePutRequest
 
-Touch = tuple[bool, bytes, bytes, LeaseID]
+KeyAccess = tuple[bool, bytes, bytes, LeaseID]
 """``(writes, key, range_end, lease)``: a range of keys that is written, or only read. If there is a
 lease, the keys are those attached to it, and the range is empty."""
 
 NO_LEASE: Final = LeaseID(0)
 
 
-def touches(kind: str, request: Any) -> Iterable[Touch]:
-    """Return the ranges that a request touches. ``kind`` is one of `KINDS_ON_KEYS`. A transaction
-    is passed as its `Steps`."""
-    return _TOUCHES[kind](request)
+def get_key_accesses(kind: str, request: Any) -> Iterable[KeyAccess]:
+    """Return the ranges that a request touches. ``kind`` is one of `KV_REQUEST_KINDS`. A transaction
+    is passed as its `TxnSteps`."""
+    return _GETTERS_BY_REQUEST_KIND[kind](request)
 
 
-def _of_range(request: Any) -> Iterable[Touch]:
+def _get_range_accesses(request: Any) -> Iterable[KeyAccess]:
     return ((False, request.key, request.range_end, NO_LEASE),)
 
 
-def _of_put(request: Any) -> Iterable[Touch]:
-    if isinstance(request, PlainPut):
+def _get_put_accesses(request: Any) -> Iterable[KeyAccess]:
+    if isinstance(request, SimplePutRequest):
         return ((True, request.key, b"", NO_LEASE),)
     key, lease = request.key, request.lease
-    touched = [(True, key, b"", NO_LEASE)]
+    accesses = [(True, key, b"", NO_LEASE)]
     if lease:
         # A user who attaches a key to a lease can let the lease expire, which deletes all its other
         # keys.
-        touched.append((True, b"", b"", LeaseID(lease)))
+        accesses.append((True, b"", b"", LeaseID(lease)))
     if request.prev_kv:
         # The response contains the previous value (CVE-2026-44283: etcd did not check this in
         # transactions).
-        touched.append((False, key, b"", NO_LEASE))
-    return touched
+        accesses.append((False, key, b"", NO_LEASE))
+    return accesses
 
 
-def _of_delete(request: Any) -> Iterable[Touch]:
+def _get_delete_accesses(request: Any) -> Iterable[KeyAccess]:
     key, end = request.key, request.range_end
-    written = (True, key, end, NO_LEASE)
-    return (written, (False, key, end, NO_LEASE)) if request.prev_kv else (written,)
+    write_access = (True, key, end, NO_LEASE)
+    return (write_access, (False, key, end, NO_LEASE)) if request.prev_kv else (write_access,)
 
 
-def _of_txn(steps: Steps) -> Iterator[Touch]:
+def _get_txn_accesses(steps: TxnSteps) -> Iterator[KeyAccess]:
     for kind, request, _ in steps:
         if kind == TXN:
             for compare in request.compare:
                 yield False, compare.key, compare.range_end, NO_LEASE
-        elif kind in _OPERATIONS:
-            yield from _OPERATIONS[kind](request)
+        elif kind in _GETTERS_BY_STEP_KIND:
+            yield from _GETTERS_BY_STEP_KIND[kind](request)
 
 
-_OPERATIONS: Final = {RANGE: _of_range, PUT: _of_put, DELETE: _of_delete}
-
-_TOUCHES: Final[dict[str, Callable[[Any], Iterable[Touch]]]] = {
-    "range": _of_range,
-    "put": _of_put,
-    "delete_range": _of_delete,
-    "txn": _of_txn,
+_GETTERS_BY_STEP_KIND: Final = {
+    RANGE: _get_range_accesses,
+    PUT: _get_put_accesses,
+    DELETE: _get_delete_accesses,
 }
-KINDS_ON_KEYS: Final = frozenset(_TOUCHES)
+
+_GETTERS_BY_REQUEST_KIND: Final[dict[str, Callable[[Any], Iterable[KeyAccess]]]] = {
+    "range": _get_range_accesses,
+    "put": _get_put_accesses,
+    "delete_range": _get_delete_accesses,
+    "txn": _get_txn_accesses,
+}
+KV_REQUEST_KINDS: Final = frozenset(_GETTERS_BY_REQUEST_KIND)

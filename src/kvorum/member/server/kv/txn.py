@@ -15,132 +15,145 @@ from contextlib import suppress
 from typing import Final, NamedTuple, cast
 
 from kvorum.common import errors
-from kvorum.common.h2.server.budget import SMALL
-from kvorum.common.h2.server.call import Call
+from kvorum.common.h2.server.budget import GUARANTEED_BYTES
+from kvorum.common.h2.server.call import ServerCall
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb.wire import delimited, delimited_head, int64_field
+from kvorum.common.pb.wire import encode_delimited, encode_delimited_header, encode_int64_field
 from kvorum.common.types import LeaseID, Revision, RevKey
-from kvorum.member.backend import CorruptRecord
-from kvorum.member.mvcc.reading import LARGE, LargeRead, Moment
+from kvorum.member.backend import CorruptRecordError
+from kvorum.member.mvcc.reading import MAX_READ_BYTES, ReadTooLargeError, StoreSnapshot
 from kvorum.member.mvcc.store import Store, WriteTxn
-from kvorum.member.server.kv.compares import Compares
-from kvorum.member.server.kv.header import revision_only
-from kvorum.member.server.kv.operations import DELETE, ELSE, END, NOTHING, PUT, RANGE, TXN, Steps
+from kvorum.member.server.kv.compares import CompareEvaluator
+from kvorum.member.server.kv.header import encode_revision_only_header
+from kvorum.member.server.kv.operations import (
+    DELETE,
+    ELSE,
+    EMPTY_OP,
+    END,
+    PUT,
+    RANGE,
+    TXN,
+    TxnSteps,
+)
 from kvorum.member.server.kv.ranges import (
-    MANY,
-    Parts,
-    Walk,
+    KEYS_PER_STEP,
+    ReadSteps,
+    ResponseParts,
+    compute_records_per_step,
     encode_kvs,
     execute_range,
-    is_long,
-    pace,
-    read_slowly,
-    walk,
+    execute_range_in_steps,
+    is_large_range,
+    read_records_in_steps,
 )
 
 LeaseCheck = Callable[[LeaseID], bool]
 
 
-class Later(NamedTuple):
+class DeferredOpResponse(NamedTuple):
     """The response to an operation that has too much data to read at once. ``steps`` read it after
     the transaction, at the moment to which it belongs. ``field`` is the number of the operation's
-    response in ResponseOp, ``front`` is the part of the response that is already known, and ``rev``
+    response in ResponseOp, ``prefix`` is the part of the response that is already known, and ``rev``
     is the revision for its header."""
 
     field: int
-    front: bytes
-    steps: Walk
+    prefix: bytes
+    steps: ReadSteps
     rev: Revision
 
 
-class Room:
+class ReadBudget:
     """The amount of data that one request may still read without a pause. All its operations share
     this limit, so neither their number nor the size of the keys and values matters. The
     memory budget of ``call`` may limit it further."""
 
-    def __init__(self, call: Call | None) -> None:
-        self._left = LARGE
-        self._kept = 0
+    def __init__(self, call: ServerCall | None) -> None:
+        self._remaining_bytes = MAX_READ_BYTES
+        self._retained_bytes = 0
         self._call = call
 
-    def has(self, keys: int) -> bool:
+    def can_read_keys(self, keys: int) -> bool:
         """Whether this many keys may be read."""
-        return keys * KEY_COST <= self._left
+        return keys * KEY_COST_BYTES <= self._remaining_bytes
 
-    def use(self, keys: int, size: int) -> None:
+    def consume(self, keys: int, size: int) -> None:
         """Record that this many keys were read, with this many bytes in total."""
-        self._left -= keys * KEY_COST + size
+        self._remaining_bytes -= keys * KEY_COST_BYTES + size
 
-    def keep(self, keys: int, size: int) -> bool:
-        """Like `use`, for a part of the response. Return False if there is no memory for it, so
+    def try_retain(self, keys: int, size: int) -> bool:
+        """Like `consume`, for a part of the response. Return False if there is no memory for it, so
         that it must be read again later."""
-        self._kept += size
+        self._retained_bytes += size
         call = self._call
-        fits = self._kept <= SMALL or call is None or call.account.has_spare_room(self._kept)
-        self.use(keys, size if fits else LARGE)
+        fits = (
+            self._retained_bytes <= GUARANTEED_BYTES
+            or call is None
+            or call.account.can_buffer_optional(self._retained_bytes)
+        )
+        self.consume(keys, size if fits else MAX_READ_BYTES)
         return fits
 
 
-class Unfinished(NamedTuple):
+class DeferredResponse(NamedTuple):
     """The reply to a request that was applied, but whose response must still be read. ``steps``
     return the body of the reply. ``memory`` is the bytes that they hold before the first one."""
 
-    steps: Walk
-    moment: Moment
+    steps: ReadSteps
+    snapshot: StoreSnapshot
     memory: int = 0
 
 
-OpReply = bytes | Later
+OpResponse = bytes | DeferredOpResponse
 
-KEY_COST: Final = LARGE // MANY
+KEY_COST_BYTES: Final = MAX_READ_BYTES // KEYS_PER_STEP
 """The cost of reading one key, expressed as the number of bytes that could be copied in the same
 time."""
-RANGE_KEYS: Final = 4
+RANGE_LOOKUP_COST_KEYS: Final = 4
 """The cost of looking up a range, as a number of keys. Looking up actually takes longer than
 reading this many keys, but transactions of the usual size should get their response at once."""
-LATER_MEMORY: Final = 1024
-"""The bytes that a `Later` needs before its steps start."""
-_RANGE: Final = 1
-_PUT: Final = 2
-_DELETED: Final = 3
+DEFERRED_OP_MEMORY_BYTES: Final = 1024
+"""The bytes that a `DeferredOpResponse` needs before its steps start."""
+_RANGE_FIELD: Final = 1
+_PUT_FIELD: Final = 2
+_DELETE_FIELD: Final = 3
 """The field numbers of the responses to ranges, puts and deletes in ResponseOp."""
-_TXN: Final = 4
-_PREV_KVS: Final = b"\x1a"
+_TXN_FIELD: Final = 4
+_PREV_KVS_TAG: Final = b"\x1a"
 """The key of the field ``prev_kvs`` of a DeleteRangeResponse."""
 
 
-def choose_branches(store: Store, steps: Steps) -> tuple[Steps, int]:
+def choose_txn_branches(store: Store, steps: TxnSteps) -> tuple[TxnSteps, int]:
     """Return the steps that will be executed, and the number of compares that were evaluated. In
     the result, the third element of a TXN step is 1 if its compares succeeded and 0 otherwise, and
     there are no ELSE steps."""
-    chosen: Steps = []
-    compared = at = 0
-    compares = Compares(store)
-    while at < len(steps):
-        step = steps[at]
+    chosen: TxnSteps = []
+    compared = index = 0
+    evaluator = CompareEvaluator(store)
+    while index < len(steps):
+        step = steps[index]
         kind, request, end = step
         if kind == TXN:
-            holds = True
+            succeeded = True
             for compare in request.compare[:]:
                 compared += 1
-                if not compares.holds(compare):
-                    holds = False
-                    at = end
+                if not evaluator.evaluate(compare):
+                    succeeded = False
+                    index = end
                     # As in etcd, one failed compare decides.
                     break
-            chosen.append((TXN, request, int(holds)))
+            chosen.append((TXN, request, int(succeeded)))
         elif kind == ELSE:
             # The ELSE is reached only at the end of a first branch that was taken. A failed compare
             # jumps past it.
-            at = end - 1
+            index = end - 1
         else:
-            assert kind != NOTHING, "an empty operation passed the check"
+            assert kind != EMPTY_OP, "an empty operation passed the check"
             chosen.append(step)
-        at += 1
+        index += 1
     return chosen, compared
 
 
-def check_chosen(store: Store, chosen: Steps, has_lease: LeaseCheck) -> None:
+def check_chosen_ops(store: Store, chosen: TxnSteps, has_lease: LeaseCheck) -> None:
     """Check for every reason why the chosen operations could fail.
 
     Raises:
@@ -152,209 +165,236 @@ def check_chosen(store: Store, chosen: Steps, has_lease: LeaseCheck) -> None:
         if kind == RANGE:
             _check_revision(store, request.revision)
         elif kind == PUT:
-            check_put(store, request, has_lease)
+            check_put_preconditions(store, request, has_lease)
 
 
-def check_put(store: Store, put: pb.PutRequest, has_lease: LeaseCheck) -> None:
+def check_put_preconditions(store: Store, put: pb.PutRequest, has_lease: LeaseCheck) -> None:
     """Check a put against the current state.
 
     Raises:
-        errors.LeaseNotFound, errors.KeyNotFound: as for `check_chosen`.
+        errors.LeaseNotFound, errors.KeyNotFound: as for `check_chosen_ops`.
     """
     if put.lease and not has_lease(LeaseID(put.lease)):
         raise errors.LeaseNotFound
     # Only these depend on the existing key-value pair.
     if not (put.ignore_value or put.ignore_lease):
         return
-    present = store.index.live(put.key)
-    if present is None:
+    current_rev = store.index.current_revision(put.key)
+    if current_rev is None:
         raise errors.KeyNotFound
     # Read now, because a damaged record must be noticed before the write.
-    kept = store.pairs([present], 0)[0].lease
+    current_lease = store.read_truncated_kvs([current_rev], 0)[0].lease
     # In a database that etcd has repaired, a key may refer to a lease that no longer exists.
     # Without this check, that would be noticed only during the write, in the middle of the
     # transaction.
-    if kept and put.ignore_lease and not has_lease(LeaseID(kept)):
+    if current_lease and put.ignore_lease and not has_lease(LeaseID(current_lease)):
         raise errors.LeaseNotFound
 
 
 def execute_write_txn(
     store: Store,
-    steps: Steps,
+    steps: TxnSteps,
     has_lease: LeaseCheck,
     *,
-    answer: bool = True,
-    call: Call | None = None,
-) -> bytes | Unfinished:
+    needs_response: bool = True,
+    call: ServerCall | None = None,
+) -> bytes | DeferredResponse:
     """Execute a transaction that may write. Return the body of the TxnResponse, without the header,
-    which needs the revision after the transaction. With ``answer=False``, no client is waiting for
+    which needs the revision after the transaction. With ``needs_response=False``, no client is waiting for
     the response, and it is not built.
 
     Raises:
-        errors.EtcdError: as for `check_chosen`. Nothing was written.
+        errors.EtcdError: as for `check_chosen_ops`. Nothing was written.
     """
-    chosen, compared = choose_branches(store, steps)
+    chosen, compared = choose_txn_branches(store, steps)
     if compared:
         store.operations.count_reads(compared)
-    check_chosen(store, chosen, has_lease)
-    before = store.rev
-    write = store.write()
-    answers = _execute(write, chosen, Room(call) if answer else None)
-    after = write.end()
-    assert before <= after <= before + 1, (before, after)  # a transaction has one revision
-    return _response(store, chosen, answers) if answer else b""
+    check_chosen_ops(store, chosen, has_lease)
+    old_rev = store.rev
+    write = store.begin_write()
+    responses = _execute_txn_ops(write, chosen, ReadBudget(call) if needs_response else None)
+    new_rev = write.end()
+    assert old_rev <= new_rev <= old_rev + 1, (old_rev, new_rev)  # a transaction has one revision
+    return _build_txn_response(store, chosen, responses) if needs_response else b""
 
 
-def execute_read_txn(store: Store, steps: Steps, call: Call | None = None) -> bytes | Unfinished:
+def execute_read_txn(
+    store: Store, steps: TxnSteps, call: ServerCall | None = None
+) -> bytes | DeferredResponse:
     """Execute a transaction that only reads. It needs no log entry.
 
     Raises:
         errors.FutureRev, errors.Compacted: a range requests a revision that does not exist.
     """
-    chosen, compared = choose_branches(store, steps)
+    chosen, compared = choose_txn_branches(store, steps)
     reads = [request for kind, request, _ in chosen if kind == RANGE]
     store.operations.count_reads(compared + len(reads))
     for request in reads:
         _check_revision(store, request.revision)
-    room = Room(call)
-    answers = [_answer_range(store, store.moment, request, room) for request in reads]
-    return _response(store, chosen, answers)
+    budget = ReadBudget(call)
+    responses = [
+        _build_range_op_response(store, store.snapshot, request, budget) for request in reads
+    ]
+    return _build_txn_response(store, chosen, responses)
 
 
-def _response(store: Store, chosen: Steps, answers: list[OpReply]) -> bytes | Unfinished:
+def _build_txn_response(
+    store: Store, chosen: TxnSteps, responses: list[OpResponse]
+) -> bytes | DeferredResponse:
     """Build the response from those of the chosen operations, which are in the same order."""
-    if any(isinstance(answer, Later) for answer in answers):
-        memory = sum(len(one) if isinstance(one, bytes) else LATER_MEMORY for one in answers)
-        return Unfinished(_finish(chosen, answers), store.moment(), memory)
-    parts = _put_together(chosen, [[answer] for answer in cast(list[bytes], answers)])
+    if any(isinstance(response, DeferredOpResponse) for response in responses):
+        memory = sum(
+            len(part) if isinstance(part, bytes) else DEFERRED_OP_MEMORY_BYTES for part in responses
+        )
+        return DeferredResponse(
+            _read_deferred_responses(chosen, responses), store.snapshot(), memory
+        )
+    parts = _nest_op_responses(chosen, [[response] for response in cast(list[bytes], responses)])
     return b"".join(cast(list[bytes], parts))
 
 
-def _finish(chosen: Steps, answers: list[OpReply]) -> Walk:
+def _read_deferred_responses(chosen: TxnSteps, responses: list[OpResponse]) -> ReadSteps:
     """Read the responses that were postponed, and build the complete response."""
-    complete: list[Parts] = []
-    for answer in answers:
-        if isinstance(answer, Later):
-            parts = yield from answer.steps
-            header = revision_only(answer.rev) + answer.front
+    complete: list[ResponseParts] = []
+    for response in responses:
+        if isinstance(response, DeferredOpResponse):
+            parts = yield from response.steps
+            header = encode_revision_only_header(response.rev) + response.prefix
             size = len(header) + sum(map(len, parts))
-            parts.insert(0, _op_head(answer.field, size) + header)
+            parts.insert(0, _encode_response_op_prefix(response.field, size) + header)
             complete.append(parts)
         else:
-            complete.append([answer])
-    return _put_together(chosen, complete)
+            complete.append([response])
+    return _nest_op_responses(chosen, complete)
 
 
-def _put_together(chosen: Steps, answers: list[Parts]) -> Parts:
+def _nest_op_responses(chosen: TxnSteps, responses: list[ResponseParts]) -> ResponseParts:
     """Nest the responses in the same way as the operations. Return the body of the outermost
     response in parts, so that nothing is copied, no matter how large or deeply nested the responses
     are."""
-    parts: Parts = []
+    parts: ResponseParts = []
     # For each transaction around the current one: the index of the part with which the inner one
     # starts, and the number of bytes before it.
-    outer: list[tuple[int, int]] = []
+    stack: list[tuple[int, int]] = []
     size = 0
-    rest = iter(answers)
-    for kind, _, holds in chosen:
+    remaining = iter(responses)
+    for kind, _, succeeded in chosen:
         if kind == TXN:
-            outer.append((len(parts), size))
-            parts.append(b"\x10\x01" if holds else b"")  # the field ``succeeded``
+            stack.append((len(parts), size))
+            parts.append(b"\x10\x01" if succeeded else b"")  # the field ``succeeded``
             size = len(parts[-1])
         elif kind == END:
-            first, before = outer.pop()
-            if outer:
+            first, outer_size = stack.pop()
+            if stack:
                 # etcd leaves the header empty in the response to a nested transaction.
-                head = _op_head(_TXN, size + 2) + b"\n\x00"
-                parts[first] = head + cast(bytes, parts[first])
-                size += before + len(head)
+                prefix = _encode_response_op_prefix(_TXN_FIELD, size + 2) + b"\n\x00"
+                parts[first] = prefix + cast(bytes, parts[first])
+                size += outer_size + len(prefix)
         else:
-            answer = next(rest)
-            parts += answer
-            size += sum(map(len, answer))
+            response = next(remaining)
+            parts += response
+            size += sum(map(len, response))
     return parts
 
 
-def execute_put(write: WriteTxn, put: pb.PutRequest, call: Call | None) -> bytes | Unfinished:
+def execute_put(
+    write: WriteTxn, put: pb.PutRequest, call: ServerCall | None
+) -> bytes | DeferredResponse:
     """Execute a put. Return the body of the PutResponse, which contains the previous key-value pair
     if it was requested."""
-    store, previous = write.store, _put(write, put)
+    store, previous = write.store, _apply_put(write, put)
     if previous is None:
         return b""
-    with suppress(CorruptRecord):
-        record = store.record(previous)
-        if Room(call).keep(1, len(record)):
-            return delimited(2, record)
-    return Unfinished(_pair_at(store, previous), store.moment())
+    with suppress(CorruptRecordError):
+        record = store.read_record(previous)
+        if ReadBudget(call).try_retain(1, len(record)):
+            return encode_delimited(2, record)
+    return DeferredResponse(_read_prev_kv_in_steps(store, previous), store.snapshot())
 
 
-def _put(write: WriteTxn, put: pb.PutRequest) -> RevKey | None:
+def _apply_put(write: WriteTxn, put: pb.PutRequest) -> RevKey | None:
     """Execute a put. Return the revision of the previous key-value pair, if it was requested and
     exists."""
     value, lease, previous = put.value, put.lease, None
     if put.prev_kv or put.ignore_value or put.ignore_lease:
         write.ranges += 1
         store = write.store
-        previous = store.index.live(put.key)
+        previous = store.index.current_revision(put.key)
         if previous is not None and (put.ignore_value or put.ignore_lease):
-            kept = store.pairs([previous], sys.maxsize if put.ignore_value else 0)[0]
-            value = kept.value if put.ignore_value else value
-            lease = kept.lease if put.ignore_lease else lease
+            prev_kv = store.read_truncated_kvs([previous], sys.maxsize if put.ignore_value else 0)[
+                0
+            ]
+            value = prev_kv.value if put.ignore_value else value
+            lease = prev_kv.lease if put.ignore_lease else lease
     write.put(put.key, value, LeaseID(lease))
     return previous if put.prev_kv else None
 
 
 def execute_delete(
-    store: Store, delete: pb.DeleteRangeRequest, call: Call | None
-) -> bytes | Unfinished:
+    store: Store, delete: pb.DeleteRangeRequest, call: ServerCall | None
+) -> bytes | DeferredResponse:
     """Delete a range in a separate transaction. Return the body of the DeleteRangeResponse."""
-    before = store.rev
-    write = store.write()
-    answer = _delete(write, delete, Room(call))
-    after = write.end()
-    assert before <= after <= before + 1, (before, after)
-    if isinstance(answer, bytes):
-        return answer
-    return Unfinished(_with_front(answer), store.moment())
+    old_rev = store.rev
+    write = store.begin_write()
+    response = _apply_delete_range(write, delete, ReadBudget(call))
+    new_rev = write.end()
+    assert old_rev <= new_rev <= old_rev + 1, (old_rev, new_rev)
+    if isinstance(response, bytes):
+        return response
+    return DeferredResponse(_read_deferred_with_prefix(response), store.snapshot())
 
 
-def _with_front(answer: Later) -> Walk:
-    parts = yield from answer.steps
-    return [answer.front, *parts]
+def _read_deferred_with_prefix(response: DeferredOpResponse) -> ReadSteps:
+    parts = yield from response.steps
+    return [response.prefix, *parts]
 
 
-def _delete(write: WriteTxn, delete: pb.DeleteRangeRequest, room: Room | None) -> OpReply:
+def _apply_delete_range(
+    write: WriteTxn, delete: pb.DeleteRangeRequest, budget: ReadBudget | None
+) -> OpResponse:
     """Delete a range. The response contains the number of deleted keys, and the previous key-value
-    pairs if they were requested. If there is no ``room`` left for them, they are read later. If
-    ``room`` is None, no client is waiting for the response."""
+    pairs if they were requested. If there is no ``budget`` left for them, they are read later. If
+    ``budget`` is None, no client is waiting for the response."""
     # Nothing has to be read, so the number of keys does not matter here.
-    if room is None or not delete.prev_kv:
-        return int64_field(2, write.delete_range(delete.key, delete.range_end))
+    if budget is None or not delete.prev_kv:
+        return encode_int64_field(2, write.delete_range(delete.key, delete.range_end))
     store = write.store
     write.ranges += 1
-    if room.has(_width(store, delete.key, delete.range_end)):
+    if budget.can_read_keys(_count_index_entries(store, delete.key, delete.range_end)):
         # Even a few keys may have large values, which is noticed while reading them.
-        with suppress(LargeRead, CorruptRecord):
+        with suppress(ReadTooLargeError, CorruptRecordError):
             kvs = store.range_kvs(delete.key, delete.range_end).kvs
-            before = encode_kvs(kvs, _PREV_KVS)
-            if room.keep(len(kvs), len(before)):
-                return int64_field(2, write.delete_range(delete.key, delete.range_end)) + before
-        room.use(0, LARGE)  # it has read this much in vain
+            prev_kvs = encode_kvs(kvs, _PREV_KVS_TAG)
+            if budget.try_retain(len(kvs), len(prev_kvs)):
+                return (
+                    encode_int64_field(2, write.delete_range(delete.key, delete.range_end))
+                    + prev_kvs
+                )
+        budget.consume(0, MAX_READ_BYTES)  # it has read this much in vain
     # The moment before the deletion, when the pairs still exist.
-    moment = write.moment()
+    snapshot = write.snapshot()
     deleted = write.delete_range(delete.key, delete.range_end)
-    steps = _pairs_before(store, moment, delete)
-    return Later(_DELETED, int64_field(2, deleted), steps, store.rev)
+    steps = _read_deleted_kvs_in_steps(store, snapshot, delete)
+    return DeferredOpResponse(_DELETE_FIELD, encode_int64_field(2, deleted), steps, store.rev)
 
 
-def _pairs_before(store: Store, moment: Moment, delete: pb.DeleteRangeRequest) -> Walk:
+def _read_deleted_kvs_in_steps(
+    store: Store, snapshot: StoreSnapshot, delete: pb.DeleteRangeRequest
+) -> ReadSteps:
     # The keys have been deleted, but still exist at that moment.
-    slices = moment.slices(delete.key, delete.range_end, pace(store.largest))
-    return (yield from read_slowly(slices, store.backend.load_revisions, _PREV_KVS))
+    slices = snapshot.iter_revision_batches(
+        delete.key, delete.range_end, compute_records_per_step(store.max_record_size)
+    )
+    return (
+        yield from read_records_in_steps(
+            slices, store.backend.get_revisions_uncached, _PREV_KVS_TAG
+        )
+    )
 
 
-def _width(store: Store, key: bytes, end: bytes) -> int:
+def _count_index_entries(store: Store, key: bytes, end: bytes) -> int:
     """Return the number of index entries in a range, which is at least the number of keys."""
-    return store.index.width(key, end) if end else 1
+    return store.index.estimate_keys_to_scan(key, end) if end else 1
 
 
 def _check_revision(store: Store, revision: int) -> None:
@@ -364,84 +404,96 @@ def _check_revision(store: Store, revision: int) -> None:
         raise errors.Compacted
 
 
-def _execute(write: WriteTxn, chosen: Steps, room: Room | None) -> list[OpReply]:
-    """Execute the chosen operations, and return their responses. Without ``room``, nothing is
+def _execute_txn_ops(
+    write: WriteTxn, chosen: TxnSteps, budget: ReadBudget | None
+) -> list[OpResponse]:
+    """Execute the chosen operations, and return their responses. Without ``budget``, nothing is
     read that only the responses would need."""
     store = write.store
-    answers: list[OpReply] = []
+    responses: list[OpResponse] = []
     # All puts in a transaction have the same revision, so their responses are equal, and encoded
     # only once.
-    plain_put = b""
+    put_response = b""
     for kind, request, _ in chosen:
         if kind == PUT:
-            previous = _put(write, request)
-            if previous is not None and room is not None:
-                answers.append(_answer_put(store, previous, room))
+            previous = _apply_put(write, request)
+            if previous is not None and budget is not None:
+                responses.append(_build_put_op_response(store, previous, budget))
                 continue
-            plain_put = plain_put or _response_op(_PUT, b"", store.rev)
-            answers.append(plain_put)
+            put_response = put_response or _encode_response_op(_PUT_FIELD, b"", store.rev)
+            responses.append(put_response)
         elif kind == RANGE:
-            if room is not None:
+            if budget is not None:
                 write.ranges += 1
-                answers.append(_answer_range(store, write.moment, request, room, in_write=True))
+                responses.append(
+                    _build_range_op_response(store, write.snapshot, request, budget, in_write=True)
+                )
         elif kind == DELETE:
-            deleted = _delete(write, request, room)
+            deleted = _apply_delete_range(write, request, budget)
             if isinstance(deleted, bytes):
-                deleted = _response_op(_DELETED, deleted, store.rev)
-            answers.append(deleted)
-    return answers
+                deleted = _encode_response_op(_DELETE_FIELD, deleted, store.rev)
+            responses.append(deleted)
+    return responses
 
 
-def _answer_put(store: Store, previous: RevKey, room: Room) -> OpReply:
+def _build_put_op_response(store: Store, previous: RevKey, budget: ReadBudget) -> OpResponse:
     """Return the response to a put with the previous key-value pair, which is read later if the
-    request has used up its ``room``."""
-    if room.has(1):
-        with suppress(CorruptRecord):
-            pair = delimited(2, store.record(previous))
-            if room.keep(1, len(pair)):
-                return _response_op(_PUT, pair, store.rev)
-    return Later(_PUT, b"", _pair_at(store, previous), store.rev)
+    request has used up its ``budget``."""
+    if budget.can_read_keys(1):
+        with suppress(CorruptRecordError):
+            pair = encode_delimited(2, store.read_record(previous))
+            if budget.try_retain(1, len(pair)):
+                return _encode_response_op(_PUT_FIELD, pair, store.rev)
+    return DeferredOpResponse(_PUT_FIELD, b"", _read_prev_kv_in_steps(store, previous), store.rev)
 
 
-def _pair_at(store: Store, previous: RevKey) -> Walk:
-    return read_slowly([[previous]], store.backend.load_revisions)
+def _read_prev_kv_in_steps(store: Store, previous: RevKey) -> ReadSteps:
+    return read_records_in_steps([[previous]], store.backend.get_revisions_uncached)
 
 
-def _answer_range(
+def _build_range_op_response(
     store: Store,
-    at: Callable[[int], Moment],
+    get_snapshot: Callable[[int], StoreSnapshot],
     request: pb.RangeRequest,
-    room: Room,
+    budget: ReadBudget,
     *,
     in_write: bool = False,
-) -> OpReply:
+) -> OpResponse:
     """Return the response to a range, which is read later if the request has used up its
-    ``room``. All later writes wait for a range ``in_write``, so it may read less at once."""
-    look_up = RANGE_KEYS if request.range_end else 0
-    if room.has(look_up + 1):
-        room.use(look_up, 0)
-        width = _width(store, request.key, request.range_end)
-        is_quick = (request.count_only or 0 < request.limit < width) and not is_long(store, request)
-        if is_quick:
-            width = 0 if request.count_only else request.limit
-        may_be_large = in_write and width > 1 and width * store.largest > LARGE // 4
-        if room.has(width) and not may_be_large:
-            with suppress(LargeRead, CorruptRecord):
+    ``budget``. All later writes wait for a range ``in_write``, so it may read less at once."""
+    lookup_cost = RANGE_LOOKUP_COST_KEYS if request.range_end else 0
+    if budget.can_read_keys(lookup_cost + 1):
+        budget.consume(lookup_cost, 0)
+        key_count = _count_index_entries(store, request.key, request.range_end)
+        is_bounded = (request.count_only or 0 < request.limit < key_count) and not is_large_range(
+            store, request
+        )
+        if is_bounded:
+            key_count = 0 if request.count_only else request.limit
+        may_be_large = (
+            in_write and key_count > 1 and key_count * store.max_record_size > MAX_READ_BYTES // 4
+        )
+        if budget.can_read_keys(key_count) and not may_be_large:
+            with suppress(ReadTooLargeError, CorruptRecordError):
                 body, revision = execute_range(store, request)
-                if room.keep(width, len(body)):
-                    return _response_op(_RANGE, body, revision)
-            room.use(0, LARGE)  # it has read this much in vain
+                if budget.try_retain(key_count, len(body)):
+                    return _encode_response_op(_RANGE_FIELD, body, revision)
+            budget.consume(0, MAX_READ_BYTES)  # it has read this much in vain
     # Within a write, this includes the operations before the range, and none after it.
-    moment = at(request.revision)
-    steps = walk(moment, request, store.backend.load_revisions, store.largest)
-    return Later(_RANGE, b"", steps, store.rev)
+    snapshot = get_snapshot(request.revision)
+    steps = execute_range_in_steps(
+        snapshot, request, store.backend.get_revisions_uncached, store.max_record_size
+    )
+    return DeferredOpResponse(_RANGE_FIELD, b"", steps, store.rev)
 
 
-def _op_head(number: int, size: int) -> bytes:
+def _encode_response_op_prefix(field_number: int, size: int) -> bytes:
     """Return the bytes that precede an operation's response of ``size`` bytes in a TxnResponse."""
-    head = delimited_head(number, size)
-    return delimited_head(3, len(head) + size) + head
+    prefix = encode_delimited_header(field_number, size)
+    return encode_delimited_header(3, len(prefix) + size) + prefix
 
 
-def _response_op(number: int, body: bytes, revision: Revision) -> bytes:
-    return delimited(3, delimited(number, revision_only(revision) + body))
+def _encode_response_op(field_number: int, body: bytes, revision: Revision) -> bytes:
+    return encode_delimited(
+        3, encode_delimited(field_number, encode_revision_only_header(revision) + body)
+    )

@@ -7,26 +7,35 @@ from collections.abc import Callable
 from typing import Final
 
 from kvorum.common import errors
-from kvorum.common.keyranges import KeyRanges
+from kvorum.common.keyranges import KeyRangeSet
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.server.kv.operations import DELETE, ELSE, END, NOTHING, PUT, RANGE, TXN, Steps
+from kvorum.member.server.kv.operations import (
+    DELETE,
+    ELSE,
+    EMPTY_OP,
+    END,
+    PUT,
+    RANGE,
+    TXN,
+    TxnSteps,
+)
 from kvorum.member.server.kv.refusals import (
-    MAX_BYTES,
-    MAX_COMPARED,
-    MAX_DELETED,
-    RANGE_KEYS,
-    TooLargeCompares,
-    TooLargeDeleted,
-    TooLargeKept,
-    TooManyCompared,
-    TooManyDeleted,
+    MAX_COMPARED_KEYS,
+    MAX_DELETED_KEYS,
+    MAX_PROCESSED_BYTES,
+    MIN_RANGE_COST_KEYS,
+    ComparedValuesTooLargeError,
+    DeletedKeysTooLargeError,
+    IgnoreValueTooLargeError,
+    TooManyComparedKeysError,
+    TooManyDeletedKeysError,
 )
 
 _SORT_ORDERS: Final = frozenset(pb.RangeRequest.SortOrder.values())
 _SORT_TARGETS: Final = frozenset(pb.RangeRequest.SortTarget.values())
 
 
-def check_range(request: pb.RangeRequest) -> None:
+def validate_range_request(request: pb.RangeRequest) -> None:
     """Raise EmptyKey or InvalidSortOption for an invalid range."""
     if not request.key:
         raise errors.EmptyKey
@@ -34,7 +43,7 @@ def check_range(request: pb.RangeRequest) -> None:
         raise errors.InvalidSortOption
 
 
-def check_put(request: pb.PutRequest) -> None:
+def validate_put_request(request: pb.PutRequest) -> None:
     """Raise EmptyKey, ValueProvided or LeaseProvided for an invalid put."""
     if not request.key:
         raise errors.EmptyKey
@@ -44,13 +53,13 @@ def check_put(request: pb.PutRequest) -> None:
         raise errors.LeaseProvided
 
 
-def check_delete(request: pb.DeleteRangeRequest) -> None:
+def validate_delete_request(request: pb.DeleteRangeRequest) -> None:
     """Raise EmptyKey for a delete without a key."""
     if not request.key:
         raise errors.EmptyKey
 
 
-def check_txn(steps: Steps, max_ops: int) -> None:
+def validate_txn_request(steps: TxnSteps, max_ops: int) -> None:
     """Check a transaction. Raise TooManyOps, EmptyKey, DuplicateKey, or the error of an invalid
     operation.
 
@@ -58,24 +67,24 @@ def check_txn(steps: Steps, max_ops: int) -> None:
     transactions, the limit is reduced by the length of the longest list of the surrounding
     transaction.
     """
-    rooms: list[int] = []  # the limits of the surrounding transactions
-    room = max_ops
+    outer_limits: list[int] = []  # the limits of the surrounding transactions
+    limit = max_ops
     may_collide = False  # whether any branch has several operations, which could write the same key
     for kind, request, _ in steps:
         if kind == PUT:
-            check_put(request)
+            validate_put_request(request)
         elif kind == RANGE:
-            check_range(request)
+            validate_range_request(request)
         elif kind == DELETE:
-            check_delete(request)
+            validate_delete_request(request)
         elif kind == TXN:
             success, failure = len(request.success), len(request.failure)
             # As in etcd, the longest list counts, not the sum.
             count = max(len(request.compare), success, failure)
-            if count > room:
+            if count > limit:
                 raise errors.TooManyOps
-            rooms.append(room)
-            room -= count
+            outer_limits.append(limit)
+            limit -= count
             # Checking for duplicate keys is the most expensive check, and most transactions have
             # only one operation in each branch.
             may_collide |= success > 1 or failure > 1
@@ -83,68 +92,68 @@ def check_txn(steps: Steps, max_ops: int) -> None:
                 if not compare.key:
                     raise errors.EmptyKey
         elif kind == END:
-            room = rooms.pop()
-        elif kind == NOTHING:
+            limit = outer_limits.pop()
+        elif kind == EMPTY_OP:
             raise errors.KeyNotFound  # etcd's response to an empty operation
     if may_collide:
         # Last, as in etcd: a request with two mistakes gets the other error.
-        _check_written_keys(steps)
+        _check_duplicate_keys(steps)
 
 
-def check_effort(
-    steps: Steps,
-    width: Callable[[bytes, bytes], int],
-    size: Callable[[bytes], int],
+def check_txn_cost_limits(
+    steps: TxnSteps,
+    count_keys: Callable[[bytes, bytes], int],
+    record_size: Callable[[bytes], int],
     live_size: Callable[[bytes, bytes], tuple[int, int]],
 ) -> int:
     """Return how many keys the transaction compares or deletes. Raise one of the errors in
     `refusals` if it would keep all other clients waiting for too long, because writes cannot be
-    interrupted. ``width`` returns the number of keys in a range, and ``size`` the size of a key's
+    interrupted. ``count_keys`` returns the number of keys in a range, and ``record_size`` the size of a key's
     current record in bytes. ``live_size`` is the index's method of that name."""
-    compared = compared_bytes = deleted = deleted_bytes = tombstones = kept = 0
+    compared = compared_bytes = deleted = deleted_bytes = tombstones = rewritten_bytes = 0
     for kind, request, _ in steps:
         # Each of these checks ends the loop early, because the loop itself can take long.
         if kind == DELETE:
-            keys = width(request.key, request.range_end) if request.range_end else 1
+            keys = count_keys(request.key, request.range_end) if request.range_end else 1
             deleted += keys
-            if request.range_end and keys and deleted <= 2 * MAX_DELETED:
+            if request.range_end and keys and deleted <= 2 * MAX_DELETED_KEYS:
                 live, long_bytes = live_size(request.key, request.range_end)
                 deleted_bytes += long_bytes
                 # Those of one range are free, so that a range can be deleted in parts.
-                tombstones = max(tombstones, min(keys - live, MAX_DELETED))
-            if deleted - tombstones > MAX_DELETED:
-                raise TooManyDeleted
-            if deleted_bytes > MAX_BYTES:
-                raise TooLargeDeleted
+                tombstones = max(tombstones, min(keys - live, MAX_DELETED_KEYS))
+            if deleted - tombstones > MAX_DELETED_KEYS:
+                raise TooManyDeletedKeysError
+            if deleted_bytes > MAX_PROCESSED_BYTES:
+                raise DeletedKeysTooLargeError
         elif kind == PUT and request.ignore_value:
-            kept += size(request.key)
-            if kept > MAX_BYTES:
-                raise TooLargeKept
+            rewritten_bytes += record_size(request.key)
+            if rewritten_bytes > MAX_PROCESSED_BYTES:
+                raise IgnoreValueTooLargeError
         elif kind == TXN:
             # Both branches are counted, because it is not known yet which one will be taken.
             for compare in request.compare[:]:
-                keys = width(compare.key, compare.range_end) if compare.range_end else 1
-                compared += max(keys, RANGE_KEYS) if compare.range_end else 1
+                keys = count_keys(compare.key, compare.range_end) if compare.range_end else 1
+                compared += max(keys, MIN_RANGE_COST_KEYS) if compare.range_end else 1
                 # No more than this is read of each stored value.
                 compared_bytes += keys * len(compare.value)
-                if compared > MAX_COMPARED:
-                    raise TooManyCompared
-                if compared_bytes > MAX_BYTES:
-                    raise TooLargeCompares
+                if compared > MAX_COMPARED_KEYS:
+                    raise TooManyComparedKeysError
+                if compared_bytes > MAX_PROCESSED_BYTES:
+                    raise ComparedValuesTooLargeError
     return compared + deleted + deleted_bytes // 1024  # a KiB takes about as long as a key
 
 
-class _Written:
+class _BranchWriteSet:
     """The keys that one branch of a transaction writes."""
 
     def __init__(self) -> None:
         self.puts: list[bytes] = []
-        self.deletes = KeyRanges()
-        self.nested: list[tuple[set[bytes], set[bytes], KeyRanges]] = []
+        self.deletes = KeyRangeSet()
+        self.nested: list[tuple[set[bytes], set[bytes], KeyRangeSet]] = []
         """For each transaction in the branch: the keys that its first branch puts, those that its
         second branch puts, and the ranges that either of them deletes."""
 
-    def settle(self) -> set[bytes]:
+    def collect_puts_and_check_conflicts(self) -> set[bytes]:
         """Return all keys that the branch puts, including nested ones, and collect everything that
         it deletes in ``deletes``. The order is the same as in etcd: the deletes of the branch
         itself, then nested transactions, then its puts.
@@ -152,26 +161,26 @@ class _Written:
         Raises:
             errors.DuplicateKey
         """
-        found: set[bytes] = set()
+        seen: set[bytes] = set()
         for then_puts, else_puts, deletes in self.nested:
             for key in then_puts:
-                self._add(key, found)
+                self._add_unique_put(key, seen)
             for key in else_puts - then_puts:
-                self._add(key, found)
+                self._add_unique_put(key, seen)
             self.deletes.update(deletes)
         for key in self.puts:
-            self._add(key, found)
-        return found
+            self._add_unique_put(key, seen)
+        return seen
 
-    def _add(self, key: bytes, found: set[bytes]) -> None:
+    def _add_unique_put(self, key: bytes, seen: set[bytes]) -> None:
         # Example: ``put a; delete [a, c)`` is refused, because the result would depend on the
         # order.
-        if key in found or key in self.deletes:
+        if key in seen or key in self.deletes:
             raise errors.DuplicateKey
-        found.add(key)
+        seen.add(key)
 
 
-def _check_written_keys(steps: Steps) -> None:
+def _check_duplicate_keys(steps: TxnSteps) -> None:
     """Check that a transaction does not put a key twice, or both put and delete it. A transaction
     has one revision, in which a key has one value. The two branches of a nested transaction may
     write the same keys, because only one of them is executed.
@@ -183,8 +192,8 @@ def _check_written_keys(steps: Steps) -> None:
         errors.DuplicateKey
     """
     # A branch around the outermost transaction, so that it is treated like a nested one.
-    branch = _Written()
-    outer: list[tuple[_Written, set[bytes], KeyRanges]] = []
+    branch = _BranchWriteSet()
+    stack: list[tuple[_BranchWriteSet, set[bytes], KeyRangeSet]] = []
     then_puts: set[bytes] = set()
     then_deletes = branch.deletes
     for kind, request, _ in steps:
@@ -193,16 +202,16 @@ def _check_written_keys(steps: Steps) -> None:
         elif kind == DELETE:
             branch.deletes.add(request.key, request.range_end or request.key + b"\0")
         elif kind == TXN:
-            outer.append((branch, then_puts, then_deletes))
-            branch = _Written()
+            stack.append((branch, then_puts, then_deletes))
+            branch = _BranchWriteSet()
         elif kind == ELSE:
             # The first branch is complete. Its keys are kept until the second one is complete as
             # well.
-            then_puts, then_deletes = branch.settle(), branch.deletes
-            branch = _Written()
+            then_puts, then_deletes = branch.collect_puts_and_check_conflicts(), branch.deletes
+            branch = _BranchWriteSet()
         elif kind == END:
-            else_puts, deletes = branch.settle(), branch.deletes
+            else_puts, deletes = branch.collect_puts_and_check_conflicts(), branch.deletes
             deletes.update(then_deletes)
             inner = then_puts, else_puts, deletes
-            branch, then_puts, then_deletes = outer.pop()
+            branch, then_puts, then_deletes = stack.pop()
             branch.nested.append(inner)

@@ -12,40 +12,40 @@ from typing import Final, NamedTuple
 
 from google_crc32c import value as crc32c
 
-from kvorum.member.backend.bucket import RECORD_SUM, Bucket
+from kvorum.member.backend.bucket import RECORD_CHECKSUM_KEY, Bucket
 from kvorum.member.server.apply.meta import MetaBackend
-from kvorum.member.server.consensus.applied import Applied
+from kvorum.member.server.consensus.applied import AppliedBatch
 from kvorum.member.server.consensus.raftnode import BATCH_ALIGNMENT, LogApplier
 from kvorum.member.server.repair.table_digest import TableDigest
 
-MAX_KEPT: Final = 256
+MAX_RETAINED_CHECKPOINTS: Final = 256
 """How many recent checkpoints are kept, and how many aligned ones."""
-MAX_SENT: Final = 6
+MAX_SENT_CHECKPOINTS: Final = 6
 """How many of each are sent to another member."""
-_record_of: Final = itemgetter(2)
+_get_record: Final = itemgetter(2)
 
 
-class Checkpoint(NamedTuple):
-    """The state after the entry with this ``applied`` index.
+class ChecksumCheckpoint(NamedTuple):
+    """The state after the entry with this ``applied_index`` index.
 
-    ``tables`` and ``details`` come from the `TableDigest`. ``records`` is the sum of the checksums
-    of all records that were ever written after the revision `Checkpoints.base`.
+    ``tables_digest`` and ``details_digest`` come from the `TableDigest`. ``records_checksum`` is the sum of the checksums
+    of all records that were ever written after the revision `ChecksumCheckpointTracker.base`.
     """
 
-    applied: int
+    applied_index: int
     revision: int
-    tables: int
-    details: int
-    records: int
+    tables_digest: int
+    details_digest: int
+    records_checksum: int
 
 
-_Row = tuple[int, int, int, int, int]
-"""A `Checkpoint` as a plain tuple, which is created ten times as fast."""
+_CheckpointTuple = tuple[int, int, int, int, int]
+"""A `ChecksumCheckpoint` as a plain tuple, which is created ten times as fast."""
 
 
-class Checkpoints:
+class ChecksumCheckpointTracker:
     """A subscriber of applied batches. ``epoch`` is a number from ``new_epoch``, and changes
-    whenever the state is loaded from a database. ``revision`` returns the revision of that state.
+    whenever the state is loaded from a database. ``get_revision`` returns the revision of that state.
 
     The sum of the records is stored in the database, so that a comparison also covers the entries
     that a member applies right after a start. ``base`` is the revision at which the sum began,
@@ -62,75 +62,75 @@ class Checkpoints:
         applier: LogApplier,
         backend: MetaBackend,
         *,
-        revision: Callable[[], int],
+        get_revision: Callable[[], int],
         new_epoch: Callable[[], int],
     ) -> None:
         self.epoch = self.base = 0
-        self.on_checkpoint: Callable[[Checkpoint], None] | None = None
+        self.on_checkpoint: Callable[[ChecksumCheckpoint], None] | None = None
         """Called after each batch, if it is set."""
         self._digest = digest
         self._applier = applier
         self._backend = backend
-        self._revision = revision
+        self._get_revision = get_revision
         self._new_epoch = new_epoch
-        self._records = 0
-        self._recent: deque[_Row] = deque(maxlen=MAX_KEPT)
-        self._aligned: deque[_Row] = deque(maxlen=MAX_KEPT)
-        self._load()
+        self._records_checksum = 0
+        self._recent: deque[_CheckpointTuple] = deque(maxlen=MAX_RETAINED_CHECKPOINTS)
+        self._aligned: deque[_CheckpointTuple] = deque(maxlen=MAX_RETAINED_CHECKPOINTS)
+        self._load_checksum()
 
-    def applied(self, batch: Applied) -> None:
-        self._records += sum(map(crc32c, map(_record_of, batch.changes)))
-        self._add(batch.index, batch.revision)
+    def on_applied(self, batch: AppliedBatch) -> None:
+        self._records_checksum += sum(map(crc32c, map(_get_record, batch.changes)))
+        self._add_checkpoint(batch.index, batch.revision)
 
-    def restore(self) -> None:
+    def reload_state(self) -> None:
         self._digest.reload()
-        self._load()
+        self._load_checksum()
 
-    def _load(self) -> None:
-        row = self._backend.get(Bucket.META, RECORD_SUM) or b"0 0 0"
-        revision, base, records = map(int, row.split())
+    def _load_checksum(self) -> None:
+        row = self._backend.get(Bucket.META, RECORD_CHECKSUM_KEY) or b"0 0 0"
+        revision, base, records_checksum = map(int, row.split())
         # A tool, or an earlier release, may have added records without updating the sum.
-        if revision == self._revision():
-            self._begin_epoch(base, records)
+        if revision == self._get_revision():
+            self._begin_epoch(base, records_checksum)
         else:
-            self._begin_epoch(self._revision(), 0)
+            self._begin_epoch(self._get_revision(), 0)
 
-    def save(self) -> None:
+    def save_checksum(self) -> None:
         """Add the sum to the transaction that the backend is about to commit."""
-        row = b"%d %d %d" % (self.latest.revision, self.base, self._records)
-        if row != self._backend.get(Bucket.META, RECORD_SUM):
-            self._backend.put(Bucket.META, RECORD_SUM, row)
+        row = b"%d %d %d" % (self.latest.revision, self.base, self._records_checksum)
+        if row != self._backend.get(Bucket.META, RECORD_CHECKSUM_KEY):
+            self._backend.put(Bucket.META, RECORD_CHECKSUM_KEY, row)
 
     def rebase(self, base: int, offset: int) -> None:
         """Adopt the base of a member with the same data, whose sum is higher by ``offset``."""
-        self._begin_epoch(base, self._records + offset)
+        self._begin_epoch(base, self._records_checksum + offset)
 
-    def _begin_epoch(self, base: int, records: int) -> None:
-        self.epoch, self.base, self._records = self._new_epoch(), base, records
+    def _begin_epoch(self, base: int, records_checksum: int) -> None:
+        self.epoch, self.base, self._records_checksum = self._new_epoch(), base, records_checksum
         self._recent.clear()
         self._aligned.clear()
-        self._add(self._applier.index, self._revision())
+        self._add_checkpoint(self._applier.index, self._get_revision())
 
-    def _add(self, index: int, revision: int) -> None:
+    def _add_checkpoint(self, index: int, revision: int) -> None:
         digest = self._digest
-        row = (index, revision, digest.essential, digest.details, self._records)
+        row = (index, revision, digest.essential, digest.details, self._records_checksum)
         self._recent.append(row)
         if not index % BATCH_ALIGNMENT:
             self._aligned.append(row)
         if self.on_checkpoint is not None:
-            self.on_checkpoint(Checkpoint._make(row))
+            self.on_checkpoint(ChecksumCheckpoint._make(row))
 
     @property
-    def latest(self) -> Checkpoint:
-        return Checkpoint._make(self._recent[-1])
+    def latest(self) -> ChecksumCheckpoint:
+        return ChecksumCheckpoint._make(self._recent[-1])
 
-    def find(self, indexes: set[int]) -> list[Checkpoint]:
+    def find_by_indexes(self, indexes: set[int]) -> list[ChecksumCheckpoint]:
         """Return the checkpoints at these indexes, as far as they are known."""
         rows = [*self._aligned, *self._recent]
-        return [Checkpoint._make(row) for row in rows if row[0] in indexes]
+        return [ChecksumCheckpoint._make(row) for row in rows if row[0] in indexes]
 
-    def up_to(self, index: int) -> list[_Row]:
+    def get_newest_up_to(self, index: int) -> list[_CheckpointTuple]:
         """Return the newest checkpoints that a member which has applied ``index`` may also have."""
         aligned = [row for row in self._aligned if row[0] <= index]
         recent = [row for row in self._recent if row[0] <= index]
-        return aligned[-MAX_SENT:] + recent[-MAX_SENT:]
+        return aligned[-MAX_SENT_CHECKPOINTS:] + recent[-MAX_SENT_CHECKPOINTS:]

@@ -12,23 +12,23 @@ from pathlib import Path
 from kvorum.common.config import ServerConfig
 from kvorum.common.directories import fsync_directory
 from kvorum.common.log import get_logger
-from kvorum.member.wal.names import exists
+from kvorum.member.wal.names import wal_exists
 
 lg = get_logger()
 
 
-def forces_new_cluster(config: ServerConfig) -> bool:
+def should_force_new_cluster(config: ServerConfig) -> bool:
     """Return whether ``--force-new-cluster`` takes effect at this start. The result is false once
     the start has succeeded."""
-    has_log = exists(Path(config.wal_path))
-    return config.force_new_cluster and has_log and not _marker(config).exists()
+    has_log = wal_exists(Path(config.wal_path))
+    return config.force_new_cluster and has_log and not _get_marker_path(config).exists()
 
 
-def record_force_flag(config: ServerConfig) -> None:
+def record_force_new_cluster_flag(config: ServerConfig) -> None:
     """Record whether ``--force-new-cluster`` is set, so that it only takes effect again after a
     start without it. Only call this while no other process can be using the directory. Raises
     OSError."""
-    marker = _marker(config)
+    marker = _get_marker_path(config)
     if marker.exists() is config.force_new_cluster:
         return
     if config.force_new_cluster:
@@ -38,16 +38,16 @@ def record_force_flag(config: ServerConfig) -> None:
     fsync_directory(marker.parent)
 
 
-def warn_about_leftover_flag(config: ServerConfig) -> None:
+def warn_if_force_flag_ignored(config: ServerConfig) -> None:
     """Log a warning if the flag is set, but has been used."""
-    if config.force_new_cluster and _marker(config).exists():
+    if config.force_new_cluster and _get_marker_path(config).exists():
         lg.warn(
             "ignored --force-new-cluster, because this member was already started with it last"
             " time. Remove it from this member's settings. To force a new cluster again, first"
             " start once without it, or delete this file",
-            path=str(_marker(config)),
+            path=str(_get_marker_path(config)),
         )
 
 
-def _marker(config: ServerConfig) -> Path:
+def _get_marker_path(config: ServerConfig) -> Path:
     return Path(config.member_dir) / "forced-new-cluster"

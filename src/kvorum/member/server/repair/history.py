@@ -19,36 +19,36 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 from kvorum.common.types import Index
-from kvorum.member.backend.bucket import HISTORY, Bucket
+from kvorum.member.backend.bucket import HISTORY_ID_KEY, Bucket
 from kvorum.member.peer.handshake import HistoryID
 from kvorum.member.raft.log import RaftLog
 from kvorum.member.raft.types import NO_LIMIT, Entry
 from kvorum.member.server.apply.meta import MetaBackend
-from kvorum.member.server.consensus.applied import Applied
+from kvorum.member.server.consensus.applied import AppliedBatch
 from kvorum.member.server.consensus.raftnode import LogApplier
-from kvorum.member.server.errors import UnrelatedLog
+from kvorum.member.server.errors import LogDatabaseMismatchError
 
 UNKNOWN: Final = 0
 """The origin of a database that came from etcd after its first request."""
-_PENDING: Final = -1
+_PENDING_ORIGIN: Final = -1
 """The origin until the first request is applied."""
 _ENTRY_END_BYTES: Final = 64
 """How much of each end of an entry is read. The ID of its request is at one of them."""
-_UNRELATED: Final = (
+_UNRELATED_FILES_HINT: Final = (
     "one of them is from before a restore or a rollback. If you can, put the right file back"
 )
 
 
-class _Row(NamedTuple):
-    """What the database stores. ``applied`` is 0 if the entry's checksum is unknown."""
+class _HistoryRow(NamedTuple):
+    """What the database stores. ``applied_index`` is 0 if the entry's checksum is unknown."""
 
     origin: int = UNKNOWN
-    applied: int = 0
+    applied_index: int = 0
     checksum: int = 0
     first_revision: int = UNKNOWN
 
 
-def checksum_of(entries: Sequence[Entry]) -> int:
+def compute_entries_checksum(entries: Sequence[Entry]) -> int:
     """Return a checksum that tells these entries from those of another history. It ignores term 1,
     whose entries each founding member encodes itself."""
     checksum = 0
@@ -59,88 +59,100 @@ def checksum_of(entries: Sequence[Entry]) -> int:
     return checksum
 
 
-def check_last_entry(backend: MetaBackend, entry: Entry) -> None:
+def check_applied_entry_matches_log(backend: MetaBackend, entry: Entry) -> None:
     """Raise UnrelatedLog if the database has applied another entry in place of this one."""
-    if is_other_entry(backend.get(Bucket.META, HISTORY), entry):
-        why = f"entry {entry.index} of the log is not the one that the database has applied"
-        raise UnrelatedLog(f"{why}: {_UNRELATED}")
+    if has_applied_different_entry(backend.get(Bucket.META, HISTORY_ID_KEY), entry):
+        reason = f"entry {entry.index} of the log is not the one that the database has applied"
+        raise LogDatabaseMismatchError(f"{reason}: {_UNRELATED_FILES_HINT}")
 
 
-def is_other_entry(stored: bytes | None, entry: Entry) -> bool:
-    """Whether a database with this value of `HISTORY` has applied another entry in place of this
+def has_applied_different_entry(stored: bytes | None, entry: Entry) -> bool:
+    """Whether a database with this value of `HISTORY_ID_KEY` has applied another entry in place of this
     one."""
-    row = _decode(stored)
-    return row.applied == entry.index and row.checksum != checksum_of([entry])
+    row = _decode_history_row(stored)
+    return row.applied_index == entry.index and row.checksum != compute_entries_checksum([entry])
 
 
-def check_origin(backend: MetaBackend, committed: Iterable[Entry]) -> None:
+def check_origin_matches_log(backend: MetaBackend, committed: Iterable[Entry]) -> None:
     """Raise UnrelatedLog if the database's history did not begin with these entries."""
-    origins = {_read(backend).origin, _origin_of(committed)}
+    origins = {_read_history_row(backend).origin, _compute_origin(committed)}
     if len(origins) > 1 and min(origins) > UNKNOWN:
-        raise UnrelatedLog(f"the log and the database began with different requests: {_UNRELATED}")
+        raise LogDatabaseMismatchError(
+            f"the log and the database began with different requests: {_UNRELATED_FILES_HINT}"
+        )
 
 
-def _origin_of(entries: Iterable[Entry]) -> int:
+def _compute_origin(entries: Iterable[Entry]) -> int:
     requests = (entry for entry in entries if entry.term > 1 and entry.data)
-    return next((1 + checksum_of([entry]) for entry in requests), _PENDING)
+    return next((1 + compute_entries_checksum([entry]) for entry in requests), _PENDING_ORIGIN)
 
 
-def _read(backend: MetaBackend) -> _Row:
-    return _decode(backend.get(Bucket.META, HISTORY))
+def _read_history_row(backend: MetaBackend) -> _HistoryRow:
+    return _decode_history_row(backend.get(Bucket.META, HISTORY_ID_KEY))
 
 
-def _decode(stored: bytes | None) -> _Row:
-    return _Row(*map(int, (stored or b"").split()))
+def _decode_history_row(stored: bytes | None) -> _HistoryRow:
+    return _HistoryRow(*map(int, (stored or b"").split()))
 
 
-class History:
-    """A subscriber of applied batches, which keeps the row of a running member. ``revision``
+class ClusterLineageTracker:
+    """A subscriber of applied batches, which keeps the row of a running member. ``get_revision``
     returns the store's revision."""
 
     def __init__(
-        self, log: RaftLog, applier: LogApplier, backend: MetaBackend, revision: Callable[[], int]
+        self,
+        log: RaftLog,
+        applier: LogApplier,
+        backend: MetaBackend,
+        get_revision: Callable[[], int],
     ) -> None:
-        self._revision = revision
+        self._get_revision = get_revision
         self._log = log
         self._applier = applier
         self._backend = backend
-        self.restore()
+        self.reload_state()
 
-    def id(self) -> HistoryID:
+    def get_history_id(self) -> HistoryID:
         """Return what is known so far. A joining member may still get any history."""
         origin = max(self._origin, UNKNOWN)
-        began_empty = self._log.first_index() == 1 and self._log.committed > 0
-        is_known = origin or self._first_revision > 1 or began_empty
+        started_empty = self._log.first_index() == 1 and self._log.committed > 0
+        is_known = origin or self._first_revision > 1 or started_empty
         return HistoryID(origin, self._first_revision if is_known else UNKNOWN)
 
-    def restore(self) -> None:
+    def reload_state(self) -> None:
         self._index = index = self._applier.index
         # A restored database may still have the row of the former history.
         is_new = not index or self._log.term(index) == 1
-        row = _Row(_PENDING, first_revision=self._revision()) if is_new else _read(self._backend)
+        row = (
+            _HistoryRow(_PENDING_ORIGIN, first_revision=self._get_revision())
+            if is_new
+            else _read_history_row(self._backend)
+        )
         self._origin, self._first_revision = row.origin, row.first_revision
         # A database that is being rebuilt needs its origin before the member takes part.
         self._find_origin(self._log.committed)
 
-    def applied(self, batch: Applied) -> None:
+    def on_applied(self, batch: AppliedBatch) -> None:
         self._find_origin(batch.index)
 
     def _find_origin(self, committed: Index) -> None:
-        if self._origin != _PENDING or committed <= self._index:
+        if self._origin != _PENDING_ORIGIN or committed <= self._index:
             return
         first, self._index = Index(self._index + 1), committed
         if first < self._log.first_index():
             self._origin = UNKNOWN  # a snapshot is about to replace these entries
         else:
-            self._origin = _origin_of(self._log.slice(first, Index(committed + 1), NO_LIMIT))
+            self._origin = _compute_origin(self._log.slice(first, Index(committed + 1), NO_LIMIT))
 
     def save(self) -> None:
         """Add the row to the transaction that the backend is about to commit."""
-        index, log, row = self._applier.index, self._log, _Row(self._origin)
+        index, log, row = self._applier.index, self._log, _HistoryRow(self._origin)
         if log.first_index() <= index <= log.last_index():
-            row = _Row(self._origin, index, checksum_of(log.slice(index, Index(index + 1), 0)))
-        elif (stored := _read(self._backend)).applied == index:
+            row = _HistoryRow(
+                self._origin, index, compute_entries_checksum(log.slice(index, Index(index + 1), 0))
+            )
+        elif (stored := _read_history_row(self._backend)).applied_index == index:
             row = stored._replace(origin=self._origin)
         value = b"%d %d %d %d" % row._replace(first_revision=self._first_revision)
-        if value != self._backend.get(Bucket.META, HISTORY):
-            self._backend.put(Bucket.META, HISTORY, value)
+        if value != self._backend.get(Bucket.META, HISTORY_ID_KEY):
+            self._backend.put(Bucket.META, HISTORY_ID_KEY, value)

@@ -26,21 +26,26 @@ from kvorum.common.log import get_logger
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.membership import RaftCluster
 from kvorum.member.peer.handshake import HistoryID
-from kvorum.member.peer.http_client import HttpReply
+from kvorum.member.peer.http_client import ClientResponse
 from kvorum.member.raft.core import Raft
 from kvorum.member.raft.types import NONE, EntryID, Message, MsgType
-from kvorum.member.server.errors import BadDataDirectory, LostLog
+from kvorum.member.server.errors import BadDataDirectoryError, LogLossError
 from kvorum.member.server.repair.history import UNKNOWN
-from kvorum.member.server.repair.peer_requests import NOT_KVORUM, PeerClient, json_of, json_response
+from kvorum.member.server.repair.peer_requests import (
+    STATUS_NOT_KVORUM,
+    PeerClient,
+    make_json_response,
+    parse_json_response,
+)
 
-PATH: Final = "/kvorum/acknowledgements/"
+ACKNOWLEDGEMENTS_PATH: Final = "/kvorum/acknowledgements/"
 """Followed by the ID of the member that asks, in hex."""
 
 lg = get_logger(__name__)
 
 
 @dataclass(slots=True)
-class _Received:
+class _PeerAckState:
     """The last term in which a member has voted, and the last entry that it has acknowledged, with
     the term in which it did so."""
 
@@ -49,7 +54,7 @@ class _Received:
     ack_index: int = 0
 
 
-class Witness(NamedTuple):
+class PeerAckReport(NamedTuple):
     """What another member knows: what it has received from this one, the last entry on its disk,
     its last committed entry, and whether this one is the only voter. ``ack_entry_term`` is the term
     of the acknowledged entry, or 0 if it is unknown. The last two describe its `history`."""
@@ -68,30 +73,30 @@ class Witness(NamedTuple):
     first_revision: int
 
 
-def parse_witness(reply: HttpReply | None) -> Witness | None:
-    """Return the content of a response to `PATH`, or None if there is no valid one."""
+def parse_ack_report(response: ClientResponse | None) -> PeerAckReport | None:
+    """Return the content of a response to `ACKNOWLEDGEMENTS_PATH`, or None if there is no valid one."""
     try:
-        fields: Any = json_of(reply)
-        return Witness._make([int(fields[name]) for name in Witness._fields])
+        fields: Any = parse_json_response(response)
+        return PeerAckReport._make([int(fields[name]) for name in PeerAckReport._fields])
     except (ValueError, TypeError, KeyError, OverflowError):
         return None
 
 
 @dataclass(eq=False, repr=False)
 class LogLossDetector:
-    """Both sides of the check. `record` must be called with each message from another member.
+    """Both sides of the check. `record_message` must be called with each message from another member.
     The members in ``ignored`` have been removed, and may have continued as another cluster."""
 
     raft: Raft
     cluster: RaftCluster
     peers: PeerClient
     ignored: frozenset[MemberID] = frozenset()
-    history_id: Callable[[], HistoryID] = lambda: HistoryID()
-    _received: dict[MemberID, _Received] = field(default_factory=dict)
-    _awaited: set[MemberID] = field(default_factory=set)
+    get_history_id: Callable[[], HistoryID] = lambda: HistoryID()
+    _received: dict[MemberID, _PeerAckState] = field(default_factory=dict)
+    _pending_peers: set[MemberID] = field(default_factory=set)
     has_caught_up: bool = False
 
-    def record(self, message: Message) -> None:
+    def record_message(self, message: Message) -> None:
         """Remember what another member had on its disk when it sent a message."""
         kind = message.type
         is_ack = kind is MsgType.APP_RESP
@@ -103,7 +108,7 @@ class LogLossDetector:
         if received is None:
             if message.from_ not in self.cluster.members:
                 return
-            received = self._received[message.from_] = _Received()
+            received = self._received[message.from_] = _PeerAckState()
         if is_vote:
             received.vote_term = max(received.vote_term, message.term)
         elif message.term > received.ack_term:
@@ -111,160 +116,162 @@ class LogLossDetector:
         elif message.term == received.ack_term and message.index > received.ack_index:
             received.ack_index = message.index
 
-    def handle(self, request: HttpRequest) -> HttpResponse:
+    def handle_request(self, request: HttpRequest) -> HttpResponse:
         """Tell a starting member what this one knows about it."""
         try:
-            member = MemberID(int(request.path.removeprefix(PATH), 16))
+            member = MemberID(int(request.path.removeprefix(ACKNOWLEDGEMENTS_PATH), 16))
         except ValueError:
             return text_response(400, "not a member ID")
-        raft, received = self.raft, self._received.get(member, _Received())
-        log, last = raft.log, raft.log.storage.last_index()
+        raft, received = self.raft, self._received.get(member, _PeerAckState())
+        log, last_index = raft.log, raft.log.storage.last_index()
         # A later leader may have replaced the entry.
         ack_entry_term = (
             log.term(Index(received.ack_index)) if raft.term == received.ack_term else 0
         )
-        witness = Witness(
+        report = PeerAckReport(
             member=raft.id,
             # This member's own vote survives a restart, and answered a request from that term.
             vote_term=max(received.vote_term, raft.term if raft.vote == member else 0),
             ack_term=received.ack_term,
             ack_index=received.ack_index,
             ack_entry_term=ack_entry_term or 0,
-            last_term=log.storage.term(last),
-            last_index=last,
+            last_term=log.storage.term(last_index),
+            last_index=last_index,
             commit_term=log.term(log.committed) or 0,
             commit_index=log.committed,
             is_only_voter=int(self.cluster.voters() == [member]),
-            origin=self.history_id().origin,
-            first_revision=self.history_id().first_revision,
+            origin=self.get_history_id().origin,
+            first_revision=self.get_history_id().first_revision,
         )
-        return json_response(witness._asdict())
+        return make_json_response(report._asdict())
 
-    async def check(self, urls: Iterable[str]) -> None:
+    async def check_with_peers(self, urls: Iterable[str]) -> None:
         """Ask the members at these URLs, and ignore those that do not respond. Raises LostLog,
         BadDataDirectory."""
-        for witness in await asyncio.gather(*[self._ask(url) for url in urls]):
-            if witness is None or witness.member == self.raft.id or witness.member in self.ignored:
+        for report in await asyncio.gather(*[self._fetch_report(url) for url in urls]):
+            if report is None or report.member == self.raft.id or report.member in self.ignored:
                 continue
-            if not self._shares_history(witness):
+            if not self._has_same_history(report):
                 continue
-            self._check_received(witness)
+            self._check_acks_against_log(report)
             if not self.has_caught_up:
-                self._restrict_votes(witness)
-            self._stop_waiting_for([MemberID(witness.member)])
+                self._restrict_votes(report)
+            self._stop_waiting_for([MemberID(report.member)])
 
-    def wait_for_others(self) -> None:
-        """Abstain from elections until all other members have responded to `check`. A learner may
+    def abstain_until_peers_respond(self) -> None:
+        """Abstain from elections until all other members have responded to `check_with_peers`. A learner may
         have been promoted, but a sole voter's start is not delayed for that."""
         if set(self.cluster.voters()) - self.ignored - {self.raft.id}:
-            self._awaited = set(self.cluster.members) - self.ignored - {self.raft.id}
-        self.raft.is_abstaining = bool(self._awaited)
+            self._pending_peers = set(self.cluster.members) - self.ignored - {self.raft.id}
+        self.raft.is_abstaining = bool(self._pending_peers)
 
     def _stop_waiting_for(self, members: Iterable[MemberID]) -> None:
-        self._awaited.difference_update(members)
-        self.raft.is_abstaining = bool(self._awaited)
+        self._pending_peers.difference_update(members)
+        self.raft.is_abstaining = bool(self._pending_peers)
 
-    def stop_waiting(self) -> None:
+    def stop_abstaining(self) -> None:
         """Take part in elections, although some members have not responded."""
-        self._stop_waiting_for(list(self._awaited))
+        self._stop_waiting_for(list(self._pending_peers))
 
-    async def check_owner(self, urls: Iterable[str]) -> None:
+    async def check_not_already_running(self, urls: Iterable[str]) -> None:
         """Raise BadDataDirectory if this member is already running at one of its own URLs. Call
         this before listening for other members."""
         for url in urls:
-            witness = await self._ask(url)
-            if witness is not None and witness.member == self.raft.id:
-                raise BadDataDirectory(
+            report = await self._fetch_report(url)
+            if report is not None and report.member == self.raft.id:
+                raise BadDataDirectoryError(
                     f"the data directory is a copy: its member {self.raft.id:x} is running at"
                     f" {url}. To add a member, run `kvorumctl member add`, and start it with an"
                     " empty directory"
                 )
 
-    async def _ask(self, url: str) -> Witness | None:
-        reply = await self.peers.request([url], f"{PATH}{self.raft.id:x}")
-        if reply is not None and reply.status == NOT_KVORUM:
-            self._stop_waiting_for(one.id for one in self.cluster.others() if url in one.peer_urls)
-        return parse_witness(reply)
+    async def _fetch_report(self, url: str) -> PeerAckReport | None:
+        response = await self.peers.request([url], f"{ACKNOWLEDGEMENTS_PATH}{self.raft.id:x}")
+        if response is not None and response.status == STATUS_NOT_KVORUM:
+            self._stop_waiting_for(
+                member.id for member in self.cluster.remote_members() if url in member.peer_urls
+            )
+        return parse_ack_report(response)
 
-    def _shares_history(self, witness: Witness) -> bool:
+    def _has_same_history(self, report: PeerAckReport) -> bool:
         """Return false if the other member has a wrong history. Raises BadDataDirectory if it may
         be this one, because only an operator knows which history is the current one."""
-        theirs = HistoryID(witness.origin, witness.first_revision)
-        if not self.history_id().conflicts_with(theirs):
+        peer_history = HistoryID(report.origin, report.first_revision)
+        if not self.get_history_id().conflicts_with(peer_history):
             return True
-        is_empty = theirs == HistoryID(UNKNOWN, 1)
+        is_empty = peer_history == HistoryID(UNKNOWN, 1)
         if is_empty or self.has_caught_up:
             return False
-        raise BadDataDirectory(
+        raise BadDataDirectoryError(
             f"the cluster was restored or created again, and either this member or member"
-            f" {witness.member:x} has files from before that. If it is this one, move its data"
+            f" {report.member:x} has files from before that. If it is this one, move its data"
             " directory away, and start it with --initial-cluster-state=existing. Otherwise,"
             " stop all former members first"
         )
 
-    def _check_received(self, witness: Witness) -> None:
-        term, last = self.raft.term, self.raft.log.last_index()
-        seen = max(witness.vote_term, witness.ack_term)
-        if seen > term:
-            lost = f"a message from this member in term {seen}"
+    def _check_acks_against_log(self, report: PeerAckReport) -> None:
+        term, last_index = self.raft.term, self.raft.log.last_index()
+        seen_term = max(report.vote_term, report.ack_term)
+        if seen_term > term:
+            lost = f"a message from this member in term {seen_term}"
         # Term 1 has no election, but etcdutl's restore records a vote in it.
-        elif 1 < witness.vote_term == term and self.raft.vote == NONE:
+        elif 1 < report.vote_term == term and self.raft.vote == NONE:
             lost = "a vote from this member in that term"
-        elif witness.ack_term == term and not self._has_acknowledged_entry(witness):
-            lost = f"this member's acknowledgement of entry {witness.ack_index}"
+        elif report.ack_term == term and not self._has_acknowledged_entry(report):
+            lost = f"this member's acknowledgement of entry {report.ack_index}"
         elif (
-            witness.is_only_voter
+            report.is_only_voter
             and self.cluster.voters() == [self.raft.id]
-            and witness.commit_index > last
+            and report.commit_index > last_index
         ):
-            lost = f"entry {witness.commit_index}, which only this member can have committed"
+            lost = f"entry {report.commit_index}, which only this member can have committed"
         else:
             return
         # Only a restore takes a snapshot before the first election.
         if term == 1 and self.raft.log.first_index() > 1:
-            raise BadDataDirectory(
-                f"this member was restored, but member {witness.member:x} still knows it from"
+            raise BadDataDirectoryError(
+                f"this member was restored, but member {report.member:x} still knows it from"
                 " before. Stop all former members before you start a restored one. If the others"
                 " are the restored cluster, and this directory was rolled back, delete it, and"
                 " start with --initial-cluster-state=existing"
             )
-        raise LostLog(
-            f"the log ends at entry {last} in term {term}, but member {witness.member:x} has"
+        raise LogLossError(
+            f"the log ends at entry {last_index} in term {term}, but member {report.member:x} has"
             f" received {lost}"
         )
 
-    def _has_acknowledged_entry(self, witness: Witness) -> bool:
+    def _has_acknowledged_entry(self, report: PeerAckReport) -> bool:
         """An earlier version of the log may be long enough, but have uncommitted entries there."""
-        log, index = self.raft.log, Index(witness.ack_index)
+        log, index = self.raft.log, Index(report.ack_index)
         if index > log.last_index():
             return False
         # No rollback changes a committed entry. If this one differs, the others have lost writes,
         # and the `comparison` reports a fork.
         if index <= log.committed:
             return True
-        return not witness.ack_entry_term or log.term(index) in (None, witness.ack_entry_term)
+        return not report.ack_entry_term or log.term(index) in (None, report.ack_entry_term)
 
-    def _restrict_votes(self, witness: Witness) -> None:
+    def _restrict_votes(self, report: PeerAckReport) -> None:
         raft = self.raft
         # No correct election is won without a committed entry, so requiring it costs nothing.
-        required = EntryID(Term(witness.commit_term), Index(witness.commit_index))
-        may_have_led = witness.last_term == raft.term and raft.vote == raft.id
+        required = EntryID(Term(report.commit_term), Index(report.commit_index))
+        may_have_led = report.last_term == raft.term and raft.vote == raft.id
         # A voter can win with its own entries. A learner cannot, so it could block all elections.
-        if may_have_led and witness.member in self.cluster.voters():
-            required = max(required, EntryID(Term(witness.last_term), Index(witness.last_index)))
-        if required > max(raft.min_last_entry, raft.log.last_id()):
+        if may_have_led and report.member in self.cluster.voters():
+            required = max(required, EntryID(Term(report.last_term), Index(report.last_index)))
+        if required > max(raft.min_last_entry, raft.log.last_entry_id()):
             raft.min_last_entry = required
             lg.info(
                 "voting only for members that have this entry",
                 term=required.term,
                 index=required.index,
-                known_by=f"{witness.member:x}",
+                known_by=f"{report.member:x}",
             )
 
-    def explain_restriction(self) -> None:
+    def log_vote_restriction(self) -> None:
         """Tell the operator why there is no leader, if the restriction may be the cause."""
         required = self.raft.min_last_entry
-        if required > self.raft.log.last_id():
+        if required > self.raft.log.last_entry_id():
             lg.warn(
                 "not voting for members that lack an entry which may have been acknowledged. Start"
                 " all other members. If you cannot, and this member's files were not rolled back,"
@@ -273,9 +280,9 @@ class LogLossDetector:
                 index=required.index,
             )
 
-    def lift_restriction(self) -> None:
+    def lift_vote_restriction(self) -> None:
         """Vote by Raft's usual rules again. Call this once the member has caught up with a
         leader."""
         self.has_caught_up = True
-        self.stop_waiting()
+        self.stop_abstaining()
         self.raft.min_last_entry = EntryID(Term(0), Index(0))

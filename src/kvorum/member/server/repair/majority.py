@@ -8,11 +8,11 @@ from typing import NamedTuple
 
 from kvorum.common.types import MemberID
 
-AreEqual = Callable[[MemberID, MemberID], bool | None]
+DataEqualityCheck = Callable[[MemberID, MemberID], bool | None]
 """Returns whether two members have the same data, or None if they could not be compared."""
 
 
-class Outcome(Enum):
+class ComparisonOutcome(Enum):
     """What the comparisons mean for the local member."""
 
     AGREED = auto()
@@ -25,39 +25,47 @@ class Outcome(Enum):
     """No voter is known to differ, but too few could be compared."""
 
 
-class Verdict(NamedTuple):
+class ComparisonResult(NamedTuple):
     """An outcome, the members whose data differs from the local member's, and whether all voters
     are known to have the same data."""
 
-    outcome: Outcome
+    outcome: ComparisonOutcome
     differing: frozenset[MemberID] = frozenset()
     is_unanimous: bool = False
 
 
-def judge(
+def compare_with_majority(
     local: MemberID,
     members: Collection[MemberID],
     voters: Collection[MemberID],
-    equal: AreEqual,
+    are_equal: DataEqualityCheck,
     *,
-    copies: Collection[MemberID] = (),
-) -> Verdict:
+    cloned_members: Collection[MemberID] = (),
+) -> ComparisonResult:
     """Return the verdict for ``local``.
 
     Majorities are counted among all voters, including those that did not respond. A learner's data
-    is judged, but decides nothing. Nor can the ``copies`` outvote anybody: they got their data from
+    is judged, but decides nothing. Nor can the ``cloned_members`` outvote anybody: they got their data from
     a single member, and would only repeat its mistakes.
     """
-    differing = frozenset(one for one in members if one != local and equal(local, one) is False)
+    differing = frozenset(
+        other for other in members if other != local and are_equal(local, other) is False
+    )
 
     def has_majority(member: MemberID, among: Collection[MemberID]) -> bool:
-        agreeing = [one for one in voters if one in among and (one == member or equal(member, one))]
+        agreeing = [
+            voter
+            for voter in voters
+            if voter in among and (voter == member or are_equal(member, voter))
+        ]
         return len(agreeing) > len(voters) // 2
 
     if has_majority(local, members):
-        is_unanimous = all(one == local or equal(local, one) for one in voters)
-        return Verdict(Outcome.AGREED, differing, is_unanimous)
-    if any(has_majority(one, differing.difference(copies)) for one in differing):
-        return Verdict(Outcome.OUTVOTED, differing)
+        is_unanimous = all(voter == local or are_equal(local, voter) for voter in voters)
+        return ComparisonResult(ComparisonOutcome.AGREED, differing, is_unanimous)
+    if any(has_majority(other, differing.difference(cloned_members)) for other in differing):
+        return ComparisonResult(ComparisonOutcome.OUTVOTED, differing)
     is_disputed = not differing.isdisjoint(voters)
-    return Verdict(Outcome.DISPUTED if is_disputed else Outcome.UNKNOWN, differing)
+    return ComparisonResult(
+        ComparisonOutcome.DISPUTED if is_disputed else ComparisonOutcome.UNKNOWN, differing
+    )

@@ -19,20 +19,25 @@ from zlib import crc32
 
 from kvorum.common.directories import durable_rename
 from kvorum.common.log import get_logger
-from kvorum.member.backend import CorruptError, CorruptRecord, DamagedFile
-from kvorum.member.server.errors import BadDataDirectory, DivergedDatabase, IncompleteLog, LostLog
+from kvorum.member.backend import CorruptDatabaseError, CorruptIndexFileError, CorruptRecordError
+from kvorum.member.server.errors import (
+    BadDataDirectoryError,
+    DivergedDatabaseError,
+    IncompleteLogError,
+    LogLossError,
+)
 
 FILE_NAME: Final = "manifest"
-_SPARE_BYTES: Final = 256
+_RESERVED_BYTES: Final = 256
 
 lg = get_logger()
 
 
-class Fault(StrEnum):
+class StorageFault(StrEnum):
     """What a member has found to be wrong with its files."""
 
     NONE = ""
-    DAMAGED = "damaged"
+    CORRUPT = "damaged"
     """A start has found the database damaged. The next one checks all of it."""
     SUSPECT = "suspect"
     """The database is damaged, or the index had an outdated page. Writes and compactions depend on
@@ -40,12 +45,12 @@ class Fault(StrEnum):
     DIVERGED = "diverged"
     """The database has wrong data, although it may pass every local check."""
     REBUILD_FAILED = "rebuild_failed"
-    """The database was rebuilt from the log, but did not reproduce `Facts.baseline`."""
+    """The database was rebuilt from the log, but did not reproduce `ManifestData.baseline`."""
     LOG_LOST = "log_lost"
     """Another member knows of a vote or an entry that the log has lost."""
 
 
-class Facts(NamedTuple):
+class ManifestData(NamedTuple):
     """The content of the manifest. Times are in seconds since 1970, and 0 means never."""
 
     member_id: int = 0
@@ -80,93 +85,97 @@ class Facts(NamedTuple):
     """Whether the last rebuild has set a database aside, as opposed to finding none."""
     converted: bool = False
     """Whether etcd's ``db`` has been converted. It is out of date from then on."""
-    fault: str = Fault.NONE
+    fault: str = StorageFault.NONE
     """What the next start has to repair."""
-    last_fault: str = Fault.NONE
+    last_fault: str = StorageFault.NONE
     last_repair: float = 0.0
     last_scrub: float = 0.0
 
-    def can_replay(self, max_learners: int) -> bool:
+    def can_replay_log(self, max_learners: int) -> bool:
         """Whether applying the whole log again, with this setting, leads to the same database. As
         in etcd, the result of adding a learner depends on the member's own limit."""
         return self.log_is_complete and set(self.max_learners or ()) <= {max_learners}
 
 
-class Manifest:
-    """The manifest in a member's directory. ``facts`` is its current content."""
+class DataDirManifest:
+    """The manifest in a member's directory. ``data`` is its current content."""
 
     def __init__(self, member_dir: Path) -> None:
         self.path = member_dir / FILE_NAME
-        self.facts = _read(self.path)
+        self.data = _read_manifest(self.path)
         self._lock = Lock()
 
     def update(self, **changes: Any) -> None:
         """Change some facts, and block until they are on disk. Any thread may call this. Raises
         OSError."""
         with self._lock:
-            facts = self.facts._replace(**changes)
-            if facts == self.facts:
+            data = self.data._replace(**changes)
+            if data == self.data:
                 return
-            line = json.dumps(facts._asdict()).encode()
-            temporary = self.path.with_name(f"{FILE_NAME}.tmp")
-            if not os.access(temporary, os.W_OK):  # root may have run a tool
-                temporary.unlink(missing_ok=True)
-            with temporary.open("r+b" if temporary.exists() else "wb") as file:
+            line = json.dumps(data._asdict()).encode()
+            temp_path = self.path.with_name(f"{FILE_NAME}.tmp")
+            if not os.access(temp_path, os.W_OK):  # root may have run a tool
+                temp_path.unlink(missing_ok=True)
+            with temp_path.open("r+b" if temp_path.exists() else "wb") as file:
                 file.write(b"%b\n%08x\n" % (line, crc32(line)))
                 file.truncate()
-            durable_rename(temporary, self.path)
-            self.facts = facts
+            durable_rename(temp_path, self.path)
+            self.data = data
             # Reserve the space for the next version, so that a full disk cannot hide a fault.
             with suppress(OSError):
-                temporary.write_bytes(bytes(len(line) + _SPARE_BYTES))
+                temp_path.write_bytes(bytes(len(line) + _RESERVED_BYTES))
 
-    def record_copy(self) -> None:
+    def mark_copied_from_peer(self) -> None:
         """Record that another member's database is about to replace this one's. Raises OSError."""
         self.update(log_is_complete=False, baseline=None, is_rebuilding=False, is_copy=True)
 
     def record_failure(self, error: BaseException) -> BaseException:
         """If ``error`` shows damage, make the next start repair it. Return the error with which the
         member must stop, which is another one if that has failed."""
-        fault = fault_of(error)
+        fault = classify_fault(error)
         # A suspicion allows a rebuild from the log, so it must not replace a known fault.
-        if not fault or (fault is Fault.SUSPECT and self.facts.fault):
+        if not fault or (fault is StorageFault.SUSPECT and self.data.fault):
             return error
         try:
             self.update(fault=fault)
         except OSError as failure:
-            return BadDataDirectory(
+            return BadDataDirectoryError(
                 f"{error}. The next start would not know that, because {self.path} cannot be"
                 f" written ({failure}). Fix the disk, then replace this member or restore a backup"
             )
         return error
 
 
-def fault_of(error: BaseException) -> Fault:
+def classify_fault(error: BaseException) -> StorageFault:
     """Return the fault that an error of a running member shows, if any."""
-    if isinstance(error, LostLog):
-        return Fault.LOG_LOST
-    if isinstance(error, IncompleteLog):
-        return Fault.REBUILD_FAILED
-    if isinstance(error, DivergedDatabase):
-        return Fault.DIVERGED
-    if isinstance(error, DamagedFile):
-        return Fault.NONE if error.is_harmless else Fault.SUSPECT
-    return Fault.SUSPECT if isinstance(error, CorruptError | CorruptRecord) else Fault.NONE
+    if isinstance(error, LogLossError):
+        return StorageFault.LOG_LOST
+    if isinstance(error, IncompleteLogError):
+        return StorageFault.REBUILD_FAILED
+    if isinstance(error, DivergedDatabaseError):
+        return StorageFault.DIVERGED
+    if isinstance(error, CorruptIndexFileError):
+        return StorageFault.NONE if error.is_harmless else StorageFault.SUSPECT
+    return (
+        StorageFault.SUSPECT
+        if isinstance(error, CorruptDatabaseError | CorruptRecordError)
+        else StorageFault.NONE
+    )
 
 
-def is_damage(error: BaseException) -> bool:
+def is_corruption_error(error: BaseException) -> bool:
     """Whether another start may repair the cause of a running member's error."""
-    return bool(fault_of(error)) or isinstance(error, DamagedFile)
+    return bool(classify_fault(error)) or isinstance(error, CorruptIndexFileError)
 
 
-def _read(path: Path) -> Facts:
+def _read_manifest(path: Path) -> ManifestData:
     try:
         line, _, checksum = path.read_bytes().partition(b"\n")
     except FileNotFoundError:
-        return Facts()
+        return ManifestData()
     if not line or checksum != b"%08x\n" % crc32(line):
         lg.warn("ignored a damaged manifest", path=str(path))
-        return Facts()
+        return ManifestData()
     # A later release may have added fields.
     fields = json.loads(line)
-    return Facts(**{name: fields[name] for name in Facts._fields if name in fields})
+    return ManifestData(**{name: fields[name] for name in ManifestData._fields if name in fields})

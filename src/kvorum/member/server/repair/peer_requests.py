@@ -9,12 +9,12 @@ from typing import Any, Final, NamedTuple
 
 from kvorum.common.h2.server.http import HttpResponse
 from kvorum.common.jsontext import parse_json
-from kvorum.member.peer.handshake import CLUSTER_ID
-from kvorum.member.peer.http_client import HttpClient, HttpReply
+from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
+from kvorum.member.peer.http_client import ClientResponse, HttpClient
 
 TIMEOUT_SECONDS: Final = 1.0
 """The default timeout. A member that is down refuses the connection at once."""
-NOT_KVORUM: Final = 404
+STATUS_NOT_KVORUM: Final = 404
 
 
 class PeerClient(NamedTuple):
@@ -31,11 +31,11 @@ class PeerClient(NamedTuple):
         *,
         timeout: float = TIMEOUT_SECONDS,  # noqa: ASYNC109 - for each URL
         max_body: int = 1 << 20,
-    ) -> HttpReply | None:
+    ) -> ClientResponse | None:
         """Return the first response from the ``urls`` of a member, or None if there is none. A
         ``body`` is posted as JSON."""
         method, data = ("GET", b"") if body is None else ("POST", json.dumps(body).encode())
-        headers = {CLUSTER_ID: f"{self.cluster_id:x}"}
+        headers = {CLUSTER_ID_HEADER: f"{self.cluster_id:x}"}
         for url in urls:
             with suppress(OSError, ValueError):
                 return await self.http.request(
@@ -50,12 +50,12 @@ class PeerClient(NamedTuple):
         return None
 
 
-def json_of(reply: HttpReply | None) -> Any:
+def parse_json_response(response: ClientResponse | None) -> Any:
     """Return the content of a successful response. Raises ValueError for any other."""
-    if reply is None or reply.status != 200:
+    if response is None or response.status != 200:
         raise ValueError("no valid response")
-    return parse_json(reply.body)
+    return parse_json(response.body)
 
 
-def json_response(content: object) -> HttpResponse:
+def make_json_response(content: object) -> HttpResponse:
     return HttpResponse(200, json.dumps(content).encode(), [("Content-Type", "application/json")])

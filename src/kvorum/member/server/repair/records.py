@@ -1,6 +1,6 @@
 """Replaces damaged records with copies from other members, while the member keeps running.
 
-A read that finds a damaged record raises `CorruptRecord`, and reports it here. The reader then
+A read that finds a damaged record raises `CorruptRecordError`, and reports it here. The reader then
 waits for the repair without blocking the event loop, and reads the record again.
 """
 
@@ -17,24 +17,24 @@ from kvorum.common import errors
 from kvorum.common.h2.server.http import HttpRequest, HttpResponse, text_response
 from kvorum.common.jsontext import parse_json
 from kvorum.common.log import get_logger
-from kvorum.member.backend import Bucket, CorruptError, CorruptRecord
-from kvorum.member.backend.sums import SIZE, is_sound, with_sums
+from kvorum.member.backend import Bucket, CorruptDatabaseError, CorruptRecordError
+from kvorum.member.backend.sums import CHECKSUM_BYTES, append_checksums, checksum_matches
 from kvorum.member.membership import RaftCluster
-from kvorum.member.mvcc.revision import REV_KEY_LEN, main_of
+from kvorum.member.mvcc.revision import REV_KEY_LEN, main_revision
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.repair.peer_requests import (
-    NOT_KVORUM,
+    STATUS_NOT_KVORUM,
     PeerClient,
-    json_of,
-    json_response,
+    make_json_response,
+    parse_json_response,
 )
 
-PATH: Final = "/kvorum/records"
-MAX_BATCH: Final = 1000
+RECORDS_PATH: Final = "/kvorum/records"
+MAX_BATCH_RECORDS: Final = 1000
 """The number of records in one request."""
-BATCH_BYTES: Final = 1 << 20
+MAX_BATCH_BYTES: Final = 1 << 20
 """A response ends with the record that exceeds this size."""
-MAX_DAMAGED: Final = 100_000
+MAX_CORRUPT_RECORDS: Final = 100_000
 """If more records than this are damaged, the whole database is replaced."""
 RETRY_SECONDS: Final = 0.25
 READ_WAIT_SECONDS: Final = 5.0
@@ -45,7 +45,7 @@ REBUILD_AFTER_SECONDS: Final = 10.0
 lg = get_logger()
 
 
-class Copies(NamedTuple):
+class PeerRecordsResponse(NamedTuple):
     """A member's response. ``absent`` are the revisions that it will never have. ``is_final`` is
     whether asking again for the others is pointless."""
 
@@ -56,116 +56,128 @@ class Copies(NamedTuple):
     is_etcd: bool = False
 
 
-class _Waiter(NamedTuple):
+class _RepairWaiter(NamedTuple):
     revisions: frozenset[bytes]
     deadline: float
-    done: Callable[[bool], None]
+    on_done: Callable[[bool], None]
 
 
-def _is_well_formed(rev: bytes) -> bool:
+def _is_valid_revision_key(rev: bytes) -> bool:
     return len(rev) - REV_KEY_LEN in (0, 1)  # a tombstone has one more byte
 
 
-async def request_records(
+async def fetch_peer_records(
     peers: PeerClient, name: str, urls: Iterable[str], batch: list[bytes]
-) -> Copies:
-    """Request up to `MAX_BATCH` records from the member with this name and these peer URLs."""
-    reply = await peers.request(urls, PATH, [rev.hex() for rev in batch], max_body=1 << 31)
+) -> PeerRecordsResponse:
+    """Request up to `MAX_BATCH_RECORDS` records from the member with this name and these peer URLs."""
+    response = await peers.request(
+        urls, RECORDS_PATH, [rev.hex() for rev in batch], max_body=1 << 31
+    )
     try:
-        fields = json_of(reply)
+        fields = parse_json_response(response)
         stored = {bytes.fromhex(rev): b64decode(data) for rev, data in fields["records"].items()}
         absent = set(map(bytes.fromhex, fields["absent"]))
         is_final = not fields["behind"]
     except (ValueError, TypeError, KeyError, AttributeError):
         # A 404 only shows that the member runs etcd, not that the revision does not exist.
-        is_etcd = reply is not None and reply.status == NOT_KVORUM
-        return Copies(name, {}, set(), is_final=is_etcd, is_etcd=is_etcd)
-    records = {rev: stored[rev][:-SIZE] for rev in batch if is_sound(rev, stored.get(rev, b""))}
-    return Copies(name, records, absent, is_final)
+        is_etcd = response is not None and response.status == STATUS_NOT_KVORUM
+        return PeerRecordsResponse(name, {}, set(), is_final=is_etcd, is_etcd=is_etcd)
+    records = {
+        rev: stored[rev][:-CHECKSUM_BYTES]
+        for rev in batch
+        if checksum_matches(rev, stored.get(rev, b""))
+    }
+    return PeerRecordsResponse(name, records, absent, is_final)
 
 
 class RecordRepairer:
     """Repairs the records of a store. The owner sets these hooks:
 
     ``on_repaired`` is called with a revision and the name of the member that had a copy.
-    ``is_blocking`` returns whether a committed entry is waiting for a repair, and ``can_rebuild``
+    ``is_apply_blocked`` returns whether a committed entry is waiting for a repair, and ``can_rebuild``
     whether the log has the whole history.
     """
 
     def __init__(self, store: Store, cluster: RaftCluster, peers: PeerClient) -> None:
         self.on_repaired: Callable[[int, str], None] = lambda revision, member: None
-        self.is_blocking: Callable[[], bool] = lambda: False
+        self.is_apply_blocked: Callable[[], bool] = lambda: False
         self.can_rebuild: Callable[[], bool] = lambda: False
-        self.repaired = 0
-        self.damaged: dict[bytes, None] = {}
+        self.repaired_count = 0
+        self.corrupt_revisions: dict[bytes, None] = {}
         """The revisions that wait for a repair, in the order in which they are requested."""
         self._store = store
         self._backend = store.backend
         self._cluster = cluster
         self._peers = peers
         self._loop = asyncio.get_running_loop()
-        self._waiters: list[_Waiter] = []
-        self._wanted = asyncio.Event()
+        self._waiters: list[_RepairWaiter] = []
+        self._wakeup = asyncio.Event()
         self._failing_since: float | None = None
-        store.backend.until_repaired = self.until_repaired
+        store.backend.wait_for_repair = self.wait_for_repair
 
-    def add(self, revisions: Iterable[bytes]) -> bool:
+    def queue_repair(self, revisions: Iterable[bytes]) -> bool:
         """Repair these records, as far as they are damaged. Return whether any were unknown."""
         new = [
-            rev for rev in revisions if rev not in self.damaged and self._backend.is_damaged(rev)
+            rev
+            for rev in revisions
+            if rev not in self.corrupt_revisions and self._backend.is_record_corrupt(rev)
         ]
         if new:
             # New ones come first, because somebody is probably waiting for them.
-            self.damaged = dict.fromkeys(new) | self.damaged
-            self._wanted.set()
+            self.corrupt_revisions = dict.fromkeys(new) | self.corrupt_revisions
+            self._wakeup.set()
         return bool(new)
 
-    def when_repaired(self, error: CorruptRecord, done: Callable[[bool], None]) -> None:
-        """Call ``done`` in a later iteration of the event loop: with true once the records can be
+    def call_when_repaired(
+        self, error: CorruptRecordError, on_done: Callable[[bool], None]
+    ) -> None:
+        """Call ``on_done`` in a later iteration of the event loop: with true once the records can be
         read, or with false if no member has sent them within `READ_WAIT_SECONDS`."""
-        self.add(error.revisions)
+        self.queue_repair(error.revisions)
         deadline = self._loop.time() + READ_WAIT_SECONDS
-        self._waiters.append(_Waiter(frozenset(error.revisions), deadline, done))
-        self._wanted.set()
+        self._waiters.append(_RepairWaiter(frozenset(error.revisions), deadline, on_done))
+        self._wakeup.set()
 
-    async def until_repaired(self, error: CorruptRecord) -> None:
-        """Like `when_repaired`, for coroutines. Raises errors.DamagedRecord."""
+    async def wait_for_repair(self, error: CorruptRecordError) -> None:
+        """Like `call_when_repaired`, for coroutines. Raises errors.DamagedRecord."""
         result: asyncio.Future[bool] = self._loop.create_future()
-        self.when_repaired(error, lambda ok: None if result.done() else result.set_result(ok))
+        self.call_when_repaired(error, lambda ok: None if result.done() else result.set_result(ok))
         if not await result:
-            raise errors.DamagedRecord from error
+            raise errors.CorruptRecord from error
 
     async def run(self) -> None:
         """Repair records until canceled. Raises CorruptError if the database must be replaced."""
         while True:
-            await self._wanted.wait()
-            self._wanted.clear()
+            await self._wakeup.wait()
+            self._wakeup.clear()
             lost = await self._repair_batch()
             self._notify_waiters(lost)
-            if self.damaged and self._failing_since is not None:
+            if self.corrupt_revisions and self._failing_since is not None:
                 # Nothing more can be done for records that are lost, unless somebody asks.
-                if len(lost) == len(self.damaged):
+                if len(lost) == len(self.corrupt_revisions):
                     continue
                 with suppress(TimeoutError):
                     async with asyncio.timeout(RETRY_SECONDS):
-                        await self._wanted.wait()
-            if self.damaged:
-                self._wanted.set()
+                        await self._wakeup.wait()
+            if self.corrupt_revisions:
+                self._wakeup.set()
 
     async def _repair_batch(self) -> set[bytes]:
         """Request some records from all other members. Return those that no member has."""
-        if len(self.damaged) > MAX_DAMAGED:
-            raise self._replacement(f"more than {MAX_DAMAGED} records are damaged")
-        batch = list(islice(self.damaged, MAX_BATCH))
+        if len(self.corrupt_revisions) > MAX_CORRUPT_RECORDS:
+            raise self._make_corruption_error(
+                f"more than {MAX_CORRUPT_RECORDS} records are damaged"
+            )
+        batch = list(islice(self.corrupt_revisions, MAX_BATCH_RECORDS))
         # Otherwise, the others would reject the whole batch, or seem to be behind forever.
-        if self._cluster.others() and not all(map(self._is_possible, batch)):
-            raise self._replacement("the revision of a record is damaged")
-        responses = await self._fetch(batch)
+        if self._cluster.remote_members() and not all(map(self._is_plausible_revision, batch)):
+            raise self._make_corruption_error("the revision of a record is damaged")
+        responses = await self._fetch_from_peers(batch)
         # A compaction, or a database from the leader, also ends the damage.
-        missing = [rev for rev in batch if self._backend.is_damaged(rev)]
+        missing = [rev for rev in batch if self._backend.is_record_corrupt(rev)]
         for rev in batch:
-            del self.damaged[rev]
-        self.damaged |= dict.fromkeys(missing)
+            del self.corrupt_revisions[rev]
+        self.corrupt_revisions |= dict.fromkeys(missing)
         if len(missing) < len(batch) or not batch:
             self._failing_since = None
             return set()
@@ -175,41 +187,45 @@ class RecordRepairer:
         absent = {rev for response in responses for rev in response.absent}
         # An etcd member has the records, so clients should go there until this one is replaced.
         is_on_etcd = is_lost and any(response.is_etcd for response in responses)
-        if is_on_etcd or self._must_replace(absent.intersection(missing), is_lost=is_lost):
-            raise self._replacement(f"{CorruptRecord(missing)}, and no other member sent a copy")
+        if is_on_etcd or self._must_replace_database(absent.intersection(missing), is_lost=is_lost):
+            raise self._make_corruption_error(
+                f"{CorruptRecordError(missing)}, and no other member sent a copy"
+            )
         return set(missing) if is_lost else set()
 
-    def _is_possible(self, rev: bytes) -> bool:
+    def _is_plausible_revision(self, rev: bytes) -> bool:
         """Whether this member can have written a record with this revision."""
-        return _is_well_formed(rev) and main_of(rev) <= self._store.rev
+        return _is_valid_revision_key(rev) and main_revision(rev) <= self._store.rev
 
-    def _must_replace(self, absent: set[bytes], *, is_lost: bool) -> bool:
+    def _must_replace_database(self, absent: set[bytes], *, is_lost: bool) -> bool:
         """Whether to stop and replace the database, because single records cannot be repaired. A
         member that has no source for a database keeps serving its other keys if it can."""
         # The others have compacted the record, or the damage has changed its revision. If this
         # member is still compacting, it may not need the record either.
-        if absent and (self.is_blocking() or not self._store.compactions):
+        if absent and (self.is_apply_blocked() or not self._store.compactions):
             return True
         assert self._failing_since is not None
         waited = self._loop.time() - self._failing_since
         if (is_lost or waited >= REBUILD_AFTER_SECONDS) and self.can_rebuild():
             return True
-        return is_lost and self.is_blocking()
+        return is_lost and self.is_apply_blocked()
 
-    def _replacement(self, why: str) -> CorruptError:
-        return CorruptError(f"the database {self._backend.path} is damaged: {why}")
+    def _make_corruption_error(self, reason: str) -> CorruptDatabaseError:
+        return CorruptDatabaseError(f"the database {self._backend.path} is damaged: {reason}")
 
-    async def _fetch(self, batch: list[bytes]) -> list[Copies]:
+    async def _fetch_from_peers(self, batch: list[bytes]) -> list[PeerRecordsResponse]:
         """Store the copies that other members send, and return their responses. Slow members are
         not waited for once any record has arrived."""
-        others = self._cluster.others() if batch else []
+        others = self._cluster.remote_members() if batch else []
         requests = [
             asyncio.ensure_future(
-                request_records(self._peers, one.name or f"{one.id:x}", one.peer_urls, batch)
+                fetch_peer_records(
+                    self._peers, member.name or f"{member.id:x}", member.peer_urls, batch
+                )
             )
-            for one in others
+            for member in others
         ]
-        responses: list[Copies] = []
+        responses: list[PeerRecordsResponse] = []
         try:
             while requests and not any(response.records for response in responses):
                 await asyncio.wait(requests, return_when=asyncio.FIRST_COMPLETED)
@@ -219,51 +235,53 @@ class RecordRepairer:
             for request in requests:
                 request.cancel()
         for response in responses:
-            self._store_copies(response)
+            self._store_fetched_records(response)
         return responses
 
-    def _store_copies(self, response: Copies) -> None:
-        repaired = [rev for rev in response.records if self._backend.is_damaged(rev)]
+    def _store_fetched_records(self, response: PeerRecordsResponse) -> None:
+        repaired = [rev for rev in response.records if self._backend.is_record_corrupt(rev)]
         for rev in repaired:
             self._backend.put(Bucket.KEY, rev, response.records[rev])
-            self.on_repaired(main_of(rev), response.member)
+            self.on_repaired(main_revision(rev), response.member)
         if repaired:
-            self.repaired += len(repaired)
+            self.repaired_count += len(repaired)
             lg.warn(
                 "replaced damaged records",
                 count=len(repaired),
-                revision=main_of(repaired[0]),
+                revision=main_revision(repaired[0]),
                 copied_from=response.member,
             )
 
     def _notify_waiters(self, lost: set[bytes]) -> None:
         now, waiters, self._waiters = self._loop.time(), self._waiters, []
         for waiter in waiters:
-            if self.damaged.keys().isdisjoint(waiter.revisions):
-                self._loop.call_soon(waiter.done, True)
+            if self.corrupt_revisions.keys().isdisjoint(waiter.revisions):
+                self._loop.call_soon(waiter.on_done, True)
             elif now >= waiter.deadline or not lost.isdisjoint(waiter.revisions):
-                self._loop.call_soon(waiter.done, False)
+                self._loop.call_soon(waiter.on_done, False)
             else:
                 self._waiters.append(waiter)
 
-    def handle(self, request: HttpRequest) -> HttpResponse:
+    def handle_request(self, request: HttpRequest) -> HttpResponse:
         """Send another member the intact records that it requests, with their checksums."""
         try:
-            wanted = list(map(bytes.fromhex, parse_json(request.body)[:MAX_BATCH]))
-            if not all(map(_is_well_formed, wanted)):
+            requested = list(map(bytes.fromhex, parse_json(request.body)[:MAX_BATCH_RECORDS]))
+            if not all(map(_is_valid_revision_key, requested)):
                 raise ValueError
         except (ValueError, TypeError, KeyError):
             return text_response(400, "not a list of revisions")
-        found, absent, is_behind, size = {}, [], False, 0
-        for rev in wanted:
-            if size > BATCH_BYTES:
+        intact, absent, is_behind, size = {}, [], False, 0
+        for rev in requested:
+            if size > MAX_BATCH_BYTES:
                 break
-            if main_of(rev) > self._store.rev:
+            if main_revision(rev) > self._store.rev:
                 is_behind = True
-            elif (record := self._backend.intact_revision(rev)) is not None:
-                found[rev] = record
+            elif (record := self._backend.get_revision_if_intact(rev)) is not None:
+                intact[rev] = record
                 size += len(record)
-            elif not self._backend.is_damaged(rev):
+            elif not self._backend.is_record_corrupt(rev):
                 absent.append(rev.hex())
-        records = {rev.hex(): b64encode(stored).decode() for rev, stored in with_sums(found)}
-        return json_response({"records": records, "absent": absent, "behind": is_behind})
+        records = {
+            rev.hex(): b64encode(stored).decode() for rev, stored in append_checksums(intact)
+        }
+        return make_json_response({"records": records, "absent": absent, "behind": is_behind})

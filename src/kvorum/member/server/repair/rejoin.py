@@ -2,7 +2,7 @@
 
 The old member may have forgotten a vote or an entry, and catching up does not undo that. So it asks
 another member to replace it, which takes two entries: one removes it, and one adds a member with a
-new ID and the same role. The first entry contains the second (`RaftCluster.pending`), so every
+new ID and the same role. The first entry contains the second (`RaftCluster.pending_replacement`), so every
 member knows what is left to do, also after a restart.
 
 A voter is added as a voter right away. Until it has started, it counts like the stopped member that
@@ -23,25 +23,29 @@ from kvorum.common.config import ServerConfig
 from kvorum.common.directories import durable_rename, fsync_directory
 from kvorum.common.errors import EtcdError
 from kvorum.common.h2.server.http import HttpRequest, HttpResponse, text_response
-from kvorum.common.jsontext import parse_json, texts
+from kvorum.common.jsontext import parse_json, parse_string_list
 from kvorum.common.log import get_logger
 from kvorum.common.types import MemberID
-from kvorum.member.backend import FILE_NAME
-from kvorum.member.membership import ClusterMember, changes, member_id
-from kvorum.member.peer.handshake import CLUSTER_ID
+from kvorum.member.backend import DB_FILE_NAME
+from kvorum.member.membership import ClusterMember, changes, compute_member_id
+from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.server.cluster.members import MemberChanges, checked_urls, members_from_json
-from kvorum.member.server.cluster.to_leader import TryAgain
-from kvorum.member.server.consensus.awaited import RequestFailed, until_fresh
-from kvorum.member.server.consensus.reads import LinearizableReads
-from kvorum.member.server.repair.manifest import Manifest
-from kvorum.member.server.repair.peer_requests import NOT_KVORUM, TIMEOUT_SECONDS, PeerClient
-from kvorum.member.server.repair.startup_check import QUARANTINE_SUFFIX, REJOIN_REQUEST
+from kvorum.member.server.cluster.members import (
+    MembershipManager,
+    members_from_json,
+    normalize_peer_urls,
+)
+from kvorum.member.server.cluster.to_leader import RetryableForwardError
+from kvorum.member.server.consensus.awaited import RequestFailedError, wait_for_read_index
+from kvorum.member.server.consensus.reads import LinearizableReadQueue
+from kvorum.member.server.repair.manifest import DataDirManifest
+from kvorum.member.server.repair.peer_requests import STATUS_NOT_KVORUM, TIMEOUT_SECONDS, PeerClient
+from kvorum.member.server.repair.startup_check import QUARANTINE_SUFFIX, REJOIN_REQUEST_FILE
 from kvorum.member.wal.encoder import SEGMENT_SIZE
-from kvorum.member.wal.files import PRIVATE_DIRECTORY
-from kvorum.member.wal.names import FORMER_LOG_PREFIX, exists
+from kvorum.member.wal.files import PRIVATE_DIRECTORY_MODE
+from kvorum.member.wal.names import QUARANTINE_DIR_PREFIX, wal_exists
 
-PATH: Final = "/kvorum/rejoin"
+REJOIN_PATH: Final = "/kvorum/rejoin"
 REQUEST_TIMEOUT_SECONDS: Final = 15.0
 """How long to wait for another member, which has to change the cluster twice."""
 FINISH_INTERVAL_SECONDS: Final = 1.0
@@ -49,7 +53,7 @@ FINISH_INTERVAL_SECONDS: Final = 1.0
 lg = get_logger()
 
 
-class CannotReplace(Exception):
+class MemberReplacementError(Exception):
     """Raised when a member cannot be replaced now. Nothing has changed."""
 
 
@@ -60,106 +64,122 @@ class CannotReplace(Exception):
 class MemberReplacer:
     """Handles the requests of members that have lost their logs."""
 
-    members: MemberChanges
-    reads: LinearizableReads
+    members: MembershipManager
+    reads: LinearizableReadQueue
 
-    async def handle(self, request: HttpRequest) -> HttpResponse:
+    async def handle_request(self, request: HttpRequest) -> HttpResponse:
         """Replace the member with the ID and the peer URLs in the request."""
         try:
             fields = parse_json(request.body)
-            former, urls = MemberID(int(fields["id"])), texts(fields["peer_urls"])
+            old_id, urls = MemberID(int(fields["id"])), parse_string_list(fields["peer_urls"])
         except (ValueError, TypeError, KeyError, OverflowError):
             return text_response(400, "not a member")
         try:
-            await until_fresh(self.reads)
-            successor = self._plan(former, urls)
-            lg.warn("replacing a member that has lost its log", member_id=f"{former:x}")
-            await self.members.configure(changes.removing(former, successor))
-            await self._add_pending()
-        except (CannotReplace, EtcdError, RequestFailed) as error:
+            await wait_for_read_index(self.reads)
+            replacement = self._plan_replacement(old_id, urls)
+            lg.warn("replacing a member that has lost its log", member_id=f"{old_id:x}")
+            await self.members.propose_conf_change(changes.make_remove_change(old_id, replacement))
+            await self._add_pending_member()
+        except (MemberReplacementError, EtcdError, RequestFailedError) as error:
             return text_response(503, str(error))
         return text_response(200, "")
 
-    def _plan(self, former: MemberID, urls: Sequence[str]) -> ClusterMember:
+    def _plan_replacement(self, old_id: MemberID, urls: Sequence[str]) -> ClusterMember:
         """Check everything that both steps need, and return the new member. The removal frees its
         URLs and its place among the learners. Raises CannotReplace, errors.MemberBadURLs."""
         cluster, transport = self.members.cluster, self.members.raft.transport
-        known = cluster.members.get(former)
-        if known is None or sorted(known.peer_urls) != sorted(urls):
-            raise CannotReplace("the cluster has no member with this ID and these peer URLs")
-        if former == cluster.local or transport.active_since(former) is not None:
-            raise CannotReplace("the member is running")
-        if cluster.pending is not None:
-            raise CannotReplace("another member is being replaced")
-        if not all(map(self.members.is_steady, {*cluster.voters()} - {former})):
-            raise CannotReplace("another voter is not running, or has just started")
+        old_member = cluster.members.get(old_id)
+        if old_member is None or sorted(old_member.peer_urls) != sorted(urls):
+            raise MemberReplacementError(
+                "the cluster has no member with this ID and these peer URLs"
+            )
+        if old_id == cluster.local or transport.active_since(old_id) is not None:
+            raise MemberReplacementError("the member is running")
+        if cluster.pending_replacement is not None:
+            raise MemberReplacementError("another member is being replaced")
+        if not all(map(self.members.has_stable_connection, {*cluster.voters()} - {old_id})):
+            raise MemberReplacementError("another voter is not running, or has just started")
         seconds = int(self.members.wall_clock())
-        while (id := member_id(urls, "", unix_seconds=seconds)) in (former, *cluster.removed):
+        while (id := compute_member_id(urls, "", unix_seconds=seconds)) in (
+            old_id,
+            *cluster.removed,
+        ):
             seconds += 1
-        return ClusterMember(id, checked_urls(urls), is_learner=known.is_learner)
+        return ClusterMember(id, normalize_peer_urls(urls), is_learner=old_member.is_learner)
 
     async def finish_replacements(self) -> None:
         """Add the pending member whenever there is one, until canceled."""
         while True:
             await asyncio.sleep(FINISH_INTERVAL_SECONDS)
-            if self.members.cluster.pending is not None:
+            if self.members.cluster.pending_replacement is not None:
                 # If several members do this at once, all but the first entry are refused.
-                with suppress(EtcdError, RequestFailed):
-                    await until_fresh(self.reads)
-                    await self._add_pending()
+                with suppress(EtcdError, RequestFailedError):
+                    await wait_for_read_index(self.reads)
+                    await self._add_pending_member()
 
-    async def _add_pending(self) -> None:
-        if (pending := self.members.cluster.pending) is not None:
-            checked_urls(pending.peer_urls)
-            await self.members.configure(changes.adding(pending))
+    async def _add_pending_member(self) -> None:
+        if (pending := self.members.cluster.pending_replacement) is not None:
+            normalize_peer_urls(pending.peer_urls)
+            await self.members.propose_conf_change(changes.make_add_change(pending))
 
 
 # The member itself
 
 
 class ClusterView(NamedTuple):
-    """The member list of the running member at ``url``. ``own`` is the member with this one's peer
+    """The member list of the running member at ``url``. ``local_member`` is the member with this one's peer
     URLs, if there is one."""
 
     url: str
     cluster_id: int
     members: list[ClusterMember]
-    own: ClusterMember | None
+    local_member: ClusterMember | None
 
-    def has_successor(self, former: int) -> bool:
+    def has_pending_replacement(self, old_id: int) -> bool:
         """Whether a new member is waiting to be started in this one's place."""
-        return self.own is not None and not self.own.name and self.own.id != former
+        return (
+            self.local_member is not None
+            and not self.local_member.name
+            and self.local_member.id != old_id
+        )
 
 
-async def view_cluster(config: ServerConfig, http: HttpClient, url: str) -> ClusterView | None:
+async def fetch_cluster_view(
+    config: ServerConfig, http: HttpClient, url: str
+) -> ClusterView | None:
     """Return the member list at ``url``, or None if there is no response."""
     try:
-        reply = await http.request("GET", url, "/members", timeout=TIMEOUT_SECONDS)
-        members, cluster_id = members_from_json(reply.body), reply.headers[CLUSTER_ID.lower()]
+        response = await http.request("GET", url, "/members", timeout=TIMEOUT_SECONDS)
+        members, cluster_id = (
+            members_from_json(response.body),
+            response.headers[CLUSTER_ID_HEADER.lower()],
+        )
         own_urls = sorted(map(str, config.initial_advertise_peer_urls))
-        own = next((one for one in members if sorted(one.peer_urls) == own_urls), None)
-        return ClusterView(url, int(cluster_id, 16), members, own)
-    except (OSError, ValueError, KeyError, TryAgain):
+        local_member = next(
+            (member for member in members if sorted(member.peer_urls) == own_urls), None
+        )
+        return ClusterView(url, int(cluster_id, 16), members, local_member)
+    except (OSError, ValueError, KeyError, RetryableForwardError):
         return None
 
 
-async def request_replacement(http: HttpClient, view: ClusterView) -> bool:
+async def request_member_replacement(http: HttpClient, view: ClusterView) -> bool:
     """Ask the member behind ``view`` to replace this one. Return false if it runs etcd, and never
     will. Raises CannotReplace."""
-    assert view.own is not None
-    body = {"id": view.own.id, "peer_urls": view.own.peer_urls}
+    assert view.local_member is not None
+    body = {"id": view.local_member.id, "peer_urls": view.local_member.peer_urls}
     peers = PeerClient(http, view.cluster_id)
-    reply = await peers.request([view.url], PATH, body, timeout=REQUEST_TIMEOUT_SECONDS)
-    if reply is None:
-        raise CannotReplace(f"{view.url} did not respond")
-    if reply.status not in (200, NOT_KVORUM):
-        raise CannotReplace(reply.body[:200].decode(errors="replace").strip())
-    return reply.status == 200
+    response = await peers.request([view.url], REJOIN_PATH, body, timeout=REQUEST_TIMEOUT_SECONDS)
+    if response is None:
+        raise MemberReplacementError(f"{view.url} did not respond")
+    if response.status not in (200, STATUS_NOT_KVORUM):
+        raise MemberReplacementError(response.body[:200].decode(errors="replace").strip())
+    return response.status == 200
 
 
-def check_disk(config: ServerConfig) -> None:
+def check_disk_for_rejoin(config: ServerConfig) -> None:
     """Raise CannotReplace unless the old files can be set aside, and new ones fit next to them."""
-    database = Path(config.snap_dir) / FILE_NAME
+    database = Path(config.snap_dir) / DB_FILE_NAME
     log_size = 2 * SEGMENT_SIZE  # the log allocates two segments in advance
     sizes = {config.data_dir: log_size + (database.stat().st_size if database.exists() else 0)}
     if config.wal_dir and Path(config.wal_dir).is_dir():
@@ -167,27 +187,29 @@ def check_disk(config: ServerConfig) -> None:
     for directory, needed in sizes.items():
         disk = os.statvfs(directory)
         if disk.f_bavail * disk.f_frsize < needed:
-            raise CannotReplace(f"{directory} needs {needed >> 20} MiB of free space")
+            raise MemberReplacementError(f"{directory} needs {needed >> 20} MiB of free space")
     if not os.access(config.data_dir, os.W_OK) or os.path.ismount(config.member_dir):
-        raise CannotReplace(f"{config.member_dir} cannot be renamed")
+        raise MemberReplacementError(f"{config.member_dir} cannot be renamed")
 
 
-def prepare_to_join(config: ServerConfig, view: ClusterView) -> ServerConfig:
+def prepare_to_rejoin(config: ServerConfig, view: ClusterView) -> ServerConfig:
     """Set the old files aside, and return the settings for joining as ``view.own``. This blocks.
-    The start deletes `REJOIN_REQUEST` once the new member has a log."""
+    The start deletes `REJOIN_REQUEST_FILE` once the new member has a log."""
     import shutil  # rarely needed
 
-    request = Path(config.data_dir) / REJOIN_REQUEST
-    assert view.own is not None
-    is_new = Manifest(Path(config.member_dir)).facts.member_id in (0, view.own.id)
-    is_repeated = request.exists() and is_new
+    request_file = Path(config.data_dir) / REJOIN_REQUEST_FILE
+    assert view.local_member is not None
+    is_new = DataDirManifest(Path(config.member_dir)).data.member_id in (0, view.local_member.id)
+    is_repeated = request_file.exists() and is_new
     # An operator's file may belong to another user, so it is replaced instead of changed.
-    temporary = request.with_suffix(".tmp")
-    others = [url for member in view.members if member != view.own for url in member.peer_urls]
-    temporary.write_bytes(" ".join(others).encode())
-    durable_rename(temporary, request)
+    temp_path = request_file.with_suffix(".tmp")
+    peer_urls = [
+        url for member in view.members if member != view.local_member for url in member.peer_urls
+    ]
+    temp_path.write_bytes(" ".join(peer_urls).encode())
+    durable_rename(temp_path, request_file)
     if config.wal_dir:
-        _set_segments_aside(Path(config.wal_dir), f"{view.own.id:x}")
+        _quarantine_wal_segments(Path(config.wal_dir), f"{view.local_member.id:x}")
     directory = Path(config.member_dir)
     quarantine = directory.with_name(directory.name + QUARANTINE_SUFFIX)
     # The files of an interrupted attempt must not replace the original ones.
@@ -199,7 +221,7 @@ def prepare_to_join(config: ServerConfig, view: ClusterView) -> ServerConfig:
         fsync_directory(directory.parent)
         lg.warn("set aside files of the former member", path=str(quarantine))
     names = [
-        f"{config.name if member == view.own else f'{member.id:x}'}={url}"
+        f"{config.name if member == view.local_member else f'{member.id:x}'}={url}"
         for member in view.members
         for url in member.peer_urls
     ]
@@ -211,13 +233,13 @@ def prepare_to_join(config: ServerConfig, view: ClusterView) -> ServerConfig:
     )
 
 
-def _set_segments_aside(wal_dir: Path, suffix: str) -> None:
+def _quarantine_wal_segments(wal_dir: Path, suffix: str) -> None:
     """Move the log into a subdirectory, because a ``--wal-dir`` is often a mount point, which
     cannot be renamed."""
-    if not exists(wal_dir):
+    if not wal_exists(wal_dir):
         return
-    quarantine = wal_dir / f"{FORMER_LOG_PREFIX}{suffix}"
-    quarantine.mkdir(mode=PRIVATE_DIRECTORY, exist_ok=True)
+    quarantine = wal_dir / f"{QUARANTINE_DIR_PREFIX}{suffix}"
+    quarantine.mkdir(mode=PRIVATE_DIRECTORY_MODE, exist_ok=True)
     for segment in wal_dir.glob("*.wal"):
         segment.replace(quarantine / segment.name)
     fsync_directory(quarantine)

@@ -16,23 +16,27 @@ from threading import Event
 from typing import Final
 
 from kvorum.common import errors
-from kvorum.common.helpers import run
+from kvorum.common.helpers import run_worker_process
 from kvorum.common.log import get_logger
-from kvorum.common.process import has_interpreter
+from kvorum.common.process import can_spawn_python
 from kvorum.common.types import MemberID
-from kvorum.member.backend import CorruptError, CorruptRecord, ViewLostError
-from kvorum.member.backend.check import CRASH_CODES, EXIT_DAMAGED, EXIT_WRONG_CHECKSUM
-from kvorum.member.backend.errors import WRONG_CHECKSUM
+from kvorum.member.backend import CorruptDatabaseError, CorruptRecordError, ViewClosedError
+from kvorum.member.backend.check import CRASH_EXIT_CODES, EXIT_CORRUPT, EXIT_WRONG_CHECKSUM
+from kvorum.member.backend.errors import WRONG_CHECKSUM_REASON
 from kvorum.member.membership import RaftCluster
 from kvorum.member.mvcc.hash import KeyValueHash
-from kvorum.member.mvcc.index import Mismatch
-from kvorum.member.mvcc.integrity import check_store, damaged_records
+from kvorum.member.mvcc.index import IndexMismatchError
+from kvorum.member.mvcc.integrity import check_store_integrity, iter_corrupt_revisions
 from kvorum.member.mvcc.store import Store
-from kvorum.member.server.cluster.peer_hashes import PeerHash, PeerHashes
-from kvorum.member.server.consensus.awaited import RequestFailed, until_fresh
-from kvorum.member.server.consensus.reads import LinearizableReads
-from kvorum.member.server.repair.majority import Outcome, Verdict, judge
-from kvorum.member.server.repair.manifest import Manifest
+from kvorum.member.server.cluster.peer_hashes import PeerHashClient, PeerHashResult
+from kvorum.member.server.consensus.awaited import RequestFailedError, wait_for_read_index
+from kvorum.member.server.consensus.reads import LinearizableReadQueue
+from kvorum.member.server.repair.majority import (
+    ComparisonOutcome,
+    ComparisonResult,
+    compare_with_majority,
+)
+from kvorum.member.server.repair.manifest import DataDirManifest
 from kvorum.member.server.repair.peer_requests import PeerClient
 from kvorum.member.server.repair.records import RecordRepairer
 
@@ -41,46 +45,46 @@ START_DELAY_SECONDS: Final = 60.0
 RETRY_SECONDS: Final = 30.0
 """The pause after a scrub that found differences, or had no result. It doubles while there is no
 result, which may never end: most members may run etcd 3.5, or no member may have some record."""
-REST_FACTOR: Final = 10
+COOLDOWN_FACTOR: Final = 10
 """An extra scrub starts no sooner than this many times the duration of the last one after it."""
-STALL_SECONDS: Final = 300.0
+STALL_TIMEOUT_SECONDS: Final = 300.0
 """The scrubbing process is killed if it makes no progress for this long."""
 HASH_TIMEOUT_SECONDS: Final = 10.0
 HASH_BYTES_PER_SECOND: Final = 2 << 20
 """The timeout for another member's hash grows with the size of the database at this rate."""
 HASH_ATTEMPTS: Final = 3
 """Hashes may differ if a compaction comes between them, so they are computed again."""
-CONFIRM_SECONDS: Final = 1.0
-_SUBPROCESS: Final = "kvorum.member.server.repair.scrub_subprocess"
-_READ_BARRIER: Final = "/downgrade/enabled"
+CONFIRM_DELAY_SECONDS: Final = 1.0
+_SUBPROCESS_MODULE: Final = "kvorum.member.server.repair.scrub_subprocess"
+_READ_BARRIER_PATH: Final = "/downgrade/enabled"
 """The only path on etcd's peer port that waits until the member is up to date."""
 
 lg = get_logger()
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
-class Scrubber:
-    """Scrubs every ``interval`` seconds, also across restarts. ``on_verdict`` receives the result
-    of each comparison. ``copies`` is `Comparison.copies`, and ``is_undisputed`` returns whether the
-    `Comparison` knows of no difference."""
+class DatabaseScrubber:
+    """Scrubs every ``interval`` seconds, also across restarts. ``on_result`` receives the result
+    of each comparison. ``cloned_members`` is `PeerStateComparator.cloned_members`, and ``is_undisputed`` returns whether the
+    `PeerStateComparator` knows of no difference."""
 
     store: Store
     cluster: RaftCluster
-    records: RecordRepairer
-    manifest: Manifest
+    record_repairer: RecordRepairer
+    manifest: DataDirManifest
     peers: PeerClient
-    reads: LinearizableReads
-    copies: Collection[MemberID]
+    reads: LinearizableReadQueue
+    cloned_members: Collection[MemberID]
     is_undisputed: Callable[[], bool]
     interval: float
     unix_time: Callable[[], float]
-    on_verdict: Callable[[Verdict], None]
+    on_result: Callable[[ComparisonResult], None]
 
     def __post_init__(self) -> None:
         self._requested = asyncio.Event()
         self._retry_seconds = RETRY_SECONDS
 
-    def request(self) -> None:
+    def request_scrub(self) -> None:
         """Scrub soon, because there is a sign of damage."""
         self._requested.set()
 
@@ -94,45 +98,45 @@ class Scrubber:
                     await self._requested.wait()
             is_urgent = self._requested.is_set()
             self._requested.clear()
-            started = loop.time()
+            started_at = loop.time()
             try:
                 is_done = await self.scrub(is_urgent=is_urgent)
-            except (errors.EtcdError, RequestFailed, ViewLostError, OSError) as error:
+            except (errors.EtcdError, RequestFailedError, ViewClosedError, OSError) as error:
                 lg.warn("could not finish the scrub", error=str(error) or repr(error))
                 self._retry_seconds *= 2
                 is_done = False
-            took = loop.time() - started
+            elapsed = loop.time() - started_at
             if is_done:
-                lg.info("finished the scrub", took=timedelta(seconds=took))
-            rest = min(self.interval, REST_FACTOR * took)
-            await asyncio.sleep(rest)
+                lg.info("finished the scrub", took=timedelta(seconds=elapsed))
+            cooldown = min(self.interval, COOLDOWN_FACTOR * elapsed)
+            await asyncio.sleep(cooldown)
             delay = (
                 self._seconds_until_due() if is_done else min(self.interval, self._retry_seconds)
             )
 
     def _seconds_until_due(self) -> float:
-        age = self.unix_time() - self.manifest.facts.last_scrub
+        age = self.unix_time() - self.manifest.data.last_scrub
         # The members of a cluster often start together, but should not scrub at the same time.
         interval = self.interval * (1 - self.cluster.local % 100 / 1000)
         return max(0.0, interval - age) if age >= 0 else 0.0
 
     async def scrub(self, *, is_urgent: bool = False) -> bool:
         """Scrub once. Return whether that was complete, and showed no differences."""
-        while damaged := await self._check_files(is_urgent):
-            await self.records.until_repaired(CorruptRecord(damaged))
+        while corrupt_revisions := await self._check_files(is_urgent):
+            await self.record_repairer.wait_for_repair(CorruptRecordError(corrupt_revisions))
             await self.store.backend.commit()
-        verdict = await self._confirmed_verdict()
-        self.on_verdict(verdict)
-        is_unknown = verdict.outcome is Outcome.UNKNOWN
+        result = await self._compare_and_confirm()
+        self.on_result(result)
+        is_unknown = result.outcome is ComparisonOutcome.UNKNOWN
         if not is_unknown:
-            ids = sorted(verdict.differing) if verdict.outcome is Outcome.DISPUTED else None
+            ids = sorted(result.differing) if result.outcome is ComparisonOutcome.DISPUTED else None
             await asyncio.to_thread(lambda: self.manifest.update(disputed_with=ids))
         self._retry_seconds = 2 * self._retry_seconds if is_unknown else RETRY_SECONDS
-        if verdict.outcome is not Outcome.AGREED or verdict.differing:
+        if result.outcome is not ComparisonOutcome.AGREED or result.differing:
             return False
         now = self.unix_time()
-        is_confirmed = verdict.is_unanimous and self.is_undisputed()
-        is_copy = self.manifest.facts.is_copy and not is_confirmed
+        is_confirmed = result.is_unanimous and self.is_undisputed()
+        is_copy = self.manifest.data.is_copy and not is_confirmed
         await asyncio.to_thread(lambda: self.manifest.update(last_scrub=now, is_copy=is_copy))
         return True
 
@@ -142,114 +146,143 @@ class Scrubber:
         """Return the revisions of damaged records. Raises CorruptError for other damage."""
         backend = self.store.backend
         database = backend.database
-        if has_interpreter():
-            damaged, damage = await self._check_in_subprocess(is_urgent)
+        if can_spawn_python():
+            corrupt_revisions, problem = await self._check_in_subprocess(is_urgent)
         else:
-            damaged, damage = await self._check_in_this_process()
+            corrupt_revisions, problem = await self._check_in_this_process()
         if backend.database is not database:
-            raise ViewLostError("the database was replaced during the scrub")
-        if damage:
-            raise CorruptError(f"the database {backend.path} or its index is damaged: {damage}")
-        return damaged
+            raise ViewClosedError("the database was replaced during the scrub")
+        if problem:
+            raise CorruptDatabaseError(
+                f"the database {backend.path} or its index is damaged: {problem}"
+            )
+        return corrupt_revisions
 
     async def _check_in_subprocess(self, is_urgent: bool) -> tuple[list[bytes], str]:
         backend, canceled = self.store.backend, Event()
         arguments = (str(backend.path), "urgent" if is_urgent else "routine")
         try:
-            done = await asyncio.to_thread(
-                run, _SUBPROCESS, *arguments, stopping=canceled.is_set, patience=STALL_SECONDS
+            result = await asyncio.to_thread(
+                run_worker_process,
+                _SUBPROCESS_MODULE,
+                *arguments,
+                should_stop=canceled.is_set,
+                stall_timeout=STALL_TIMEOUT_SECONDS,
             )
         finally:
             canceled.set()
-            backend.forget_dead_readers()
-            backend.derived.forget_dead_readers()
-        if done.code in CRASH_CODES:
+            backend.clear_stale_readers()
+            backend.index_file.clear_stale_readers()
+        if result.code in CRASH_EXIT_CODES:
             return [], "it has a page that cannot be read"
-        if done.code == EXIT_DAMAGED:
-            return [], done.reason
-        if done.code == EXIT_WRONG_CHECKSUM:
-            raise backend.derived.damaged(WRONG_CHECKSUM)
-        if done.code:
-            raise OSError(done.reason or f"the process ended with exit code {done.code}")
-        return [bytes.fromhex(rev.decode()) for rev in done.output.split()], ""
+        if result.code == EXIT_CORRUPT:
+            return [], result.reason
+        if result.code == EXIT_WRONG_CHECKSUM:
+            raise backend.index_file.report_corruption(WRONG_CHECKSUM_REASON)
+        if result.code:
+            raise OSError(result.reason or f"the process ended with exit code {result.code}")
+        return [bytes.fromhex(rev.decode()) for rev in result.output.split()], ""
 
     async def _check_in_this_process(self) -> tuple[list[bytes], str]:
-        damaged: list[bytes] = []
+        corrupt_revisions: list[bytes] = []
         try:
-            for revisions in damaged_records(self.store.backend):
-                damaged += revisions
+            for revisions in iter_corrupt_revisions(self.store.backend):
+                corrupt_revisions += revisions
                 await asyncio.sleep(0)
-            for _ in check_store(self.store):
+            for _ in check_store_integrity(self.store):
                 await asyncio.sleep(0)
-        except Mismatch as error:
+        except IndexMismatchError as error:
             return [], str(error)
-        return damaged, ""
+        return corrupt_revisions, ""
 
     # The other members
 
-    async def _confirmed_verdict(self) -> Verdict:
+    async def _compare_and_confirm(self) -> ComparisonResult:
         """Compare the hashes. A difference only counts if it is found twice."""
-        last = Verdict(Outcome.UNKNOWN)
+        previous = ComparisonResult(ComparisonOutcome.UNKNOWN)
         for _ in range(HASH_ATTEMPTS):
-            verdict = await self._compare_hashes()
-            if verdict.differing & last.differing or (
-                verdict.outcome is Outcome.AGREED and not verdict.differing
+            result = await self._compare_hashes()
+            if result.differing & previous.differing or (
+                result.outcome is ComparisonOutcome.AGREED and not result.differing
             ):
-                return verdict
-            if verdict.differing:
-                last = verdict
-                await asyncio.sleep(CONFIRM_SECONDS)
-        return Verdict(Outcome.UNKNOWN)
+                return result
+            if result.differing:
+                previous = result
+                await asyncio.sleep(CONFIRM_DELAY_SECONDS)
+        return ComparisonResult(ComparisonOutcome.UNKNOWN)
 
-    async def _compare_hashes(self) -> Verdict:
-        local, others = self.cluster.local, self.cluster.others()
+    async def _compare_hashes(self) -> ComparisonResult:
+        local, others = self.cluster.local, self.cluster.remote_members()
         values: dict[MemberID, Hashable] = {}
         if others:
-            is_empty = not self.store.index.next_keys(b"", 1)
-            own, _ = await self.store.hash_kv()
+            is_empty = not self.store.index.next_live_keys(b"", 1)
+            local_hash, _ = await self.store.hash_kv()
             timeout = HASH_TIMEOUT_SECONDS + self.store.backend.size() / HASH_BYTES_PER_SECOND
-            hashes = PeerHashes(self.cluster, self.peers.http, timeout)
+            hashes = PeerHashClient(self.cluster, self.peers.http, timeout)
             # At the revision of a compaction, members would return the hash that they stored then.
-            revision = 0 if own.rev == own.compact_rev else own.rev
-            found = await asyncio.gather(
-                *(self._hash_of(one.id, hashes, revision) for one in others)
+            revision = 0 if local_hash.rev == local_hash.compact_rev else local_hash.rev
+            peer_hashes = await asyncio.gather(
+                *(self._fetch_peer_hash(member.id, hashes, revision) for member in others)
             )
-            await until_fresh(self.reads)
-            values = {one.member: self._comparable(own, one) for one in found if one is not None}
+            await wait_for_read_index(self.reads)
+            values = {
+                peer_hash.member: self._make_comparison_key(local_hash, peer_hash)
+                for peer_hash in peer_hashes
+                if peer_hash is not None
+            }
             # Without live keys, etcd also hashes the records that it has yet to compact.
-            if is_empty and own.compact_rev > 0:
-                values = {id: one for id, one in values.items() if _is_certain(one, own.hash)}
-            values[local] = own.hash
+            if is_empty and local_hash.compact_rev > 0:
+                values = {
+                    id: value
+                    for id, value in values.items()
+                    if _is_conclusive(value, local_hash.hash)
+                }
+            values[local] = local_hash.hash
 
-        def equal(one: MemberID, other: MemberID) -> bool | None:
-            pair = values.get(one), values.get(other)
+        def are_equal(first: MemberID, second: MemberID) -> bool | None:
+            pair = values.get(first), values.get(second)
             return None if None in pair else pair[0] == pair[1]
 
-        return judge(local, self.cluster.members, self.cluster.voters(), equal, copies=self.copies)
+        return compare_with_majority(
+            local,
+            self.cluster.members,
+            self.cluster.voters(),
+            are_equal,
+            cloned_members=self.cloned_members,
+        )
 
-    async def _hash_of(self, id: MemberID, hashes: PeerHashes, revision: int) -> PeerHash | None:
+    async def _fetch_peer_hash(
+        self, id: MemberID, hashes: PeerHashClient, revision: int
+    ) -> PeerHashResult | None:
         """Return a member's hash. It only has the error FutureRev if the member has applied all
         entries that led to that revision here."""
         member = self.cluster.members.get(id)
         if member is None:
             return None
         barrier = await self.peers.request(
-            member.peer_urls, _READ_BARRIER, timeout=HASH_TIMEOUT_SECONDS
+            member.peer_urls, _READ_BARRIER_PATH, timeout=HASH_TIMEOUT_SECONDS
         )
         if barrier is None or barrier.status != 200:
             return None
-        return await hashes.ask_member(member, revision)
+        return await hashes.fetch_from_member(member, revision)
 
-    def _comparable(self, own: KeyValueHash, theirs: PeerHash) -> Hashable:
+    def _make_comparison_key(self, local_hash: KeyValueHash, peer_hash: PeerHashResult) -> Hashable:
         """Return a value that is equal for members with the same data, or None if it is unknown.
         This member must be up to date."""
-        if isinstance(theirs.error, errors.FutureRev):
-            return "behind", theirs.member
-        if theirs.hash is None or (theirs.hash.compact_rev, theirs.hash.rev) != own[1:]:
+        if isinstance(peer_hash.error, errors.FutureRev):
+            return "behind", peer_hash.member
+        if (
+            peer_hash.hash is None
+            or (peer_hash.hash.compact_rev, peer_hash.hash.rev) != local_hash[1:]
+        ):
             return None
-        return ("ahead", theirs.hash.hash) if theirs.revision > self.store.rev else theirs.hash.hash
+        return (
+            ("ahead", peer_hash.hash.hash)
+            if peer_hash.revision > self.store.rev
+            else peer_hash.hash.hash
+        )
 
 
-def _is_certain(theirs: Hashable, own: int) -> bool:
-    """Whether a value from `Scrubber._comparable` shows more than a different hash."""
-    return theirs == own or not isinstance(theirs, int)
+def _is_conclusive(peer_key: Hashable, local_hash: int) -> bool:
+    """Whether a value from `DatabaseScrubber._make_comparison_key` shows more than a different hash."""
+    return peer_key == local_hash or not isinstance(peer_key, int)

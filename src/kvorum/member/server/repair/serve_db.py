@@ -11,73 +11,78 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from kvorum.common.failures import log_failure
+from kvorum.common.failures import log_request_error
 from kvorum.common.h2.server.http import HttpRequest, HttpResponse, ResponseWriter, text_response
-from kvorum.member.backend.image import FORMAT
-from kvorum.member.peer.handshake import IMAGES
+from kvorum.member.backend.image import RAW_COPY_FORMAT
+from kvorum.member.peer.handshake import DB_FORMAT_HEADER
 from kvorum.member.peer.interface import OutgoingSnapshot
 from kvorum.member.raft.codec import encode_snapshot
 from kvorum.member.raft.types import Message, MsgType, Snapshot
-from kvorum.member.server.cluster.host import PeerHost
+from kvorum.member.server.cluster.host import ServerTransportHost
 
-PATH: Final = "/kvorum/database"
+DATABASE_PATH: Final = "/kvorum/database"
 LENGTH_BYTES: Final = 8
 """The size of the snapshot's length in bytes."""
-MAX_BACKLOG: Final = 4 << 20
+MAX_BACKLOG_BYTES: Final = 4 << 20
 """Bytes that may wait for the receiver."""
 MAX_RECEIVERS: Final = 2
 """How many members receive the database at the same time. Others try again later."""
 
 
 @dataclass(eq=False, repr=False)
-class DatabaseServer:
+class DatabaseSender:
     """``spawn`` starts a task that ends with the member."""
 
-    host: PeerHost
+    host: ServerTransportHost
     spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
     _receivers: int = 0
 
-    def handle(self, request: HttpRequest) -> HttpResponse:
+    def handle_request(self, request: HttpRequest) -> HttpResponse:
         """Handle a request of another member."""
         if self._receivers >= MAX_RECEIVERS:
             return text_response(503, "other members are receiving the database")
-        return HttpResponse(200, partial(self._begin, request.header(IMAGES.lower()) == FORMAT))
+        return HttpResponse(
+            200,
+            partial(
+                self._start_transfer, request.header(DB_FORMAT_HEADER.lower()) == RAW_COPY_FORMAT
+            ),
+        )
 
-    def _begin(self, image: bool, writer: ResponseWriter) -> None:
+    def _start_transfer(self, image: bool, writer: ResponseWriter) -> None:
         self._receivers += 1
-        task = self.spawn(self._send(writer, image))
-        task.add_done_callback(self._end)
+        task = self.spawn(self._send_database(writer, image))
+        task.add_done_callback(self._on_transfer_done)
 
-        def cancel() -> None:
+        def cancel_transfer() -> None:
             task.cancel()
 
         # As long as the file is open for a receiver, LMDB cannot reuse any pages.
-        writer.on_cancel = cancel
+        writer.on_cancel = cancel_transfer
 
-    def _end(self, task: asyncio.Task[None]) -> None:
+    def _on_transfer_done(self, task: asyncio.Task[None]) -> None:
         self._receivers -= 1
 
-    async def _send(self, writer: ResponseWriter, image: bool) -> None:
-        changed = asyncio.Event()
-        writer.on_writable = changed.set
+    async def _send_database(self, writer: ResponseWriter, image: bool) -> None:
+        writable = asyncio.Event()
+        writer.on_writable = writable.set
         local = self.host.cluster.local
-        asked = Message(MsgType.SNAP, local, local, snapshot=Snapshot())
+        message = Message(MsgType.SNAP, local, local, snapshot=Snapshot())
         try:
-            async with self.host.open_snapshot(asked, image=image) as found:
-                await self._write(writer, found, changed)
+            async with self.host.open_snapshot(message, raw=image) as snapshot:
+                await self._write_snapshot(writer, snapshot, writable)
             writer.end()
         except Exception as error:
-            log_failure("sending the database", error)
+            log_request_error("sending the database", error)
             writer.abort()
 
-    async def _write(
-        self, writer: ResponseWriter, found: OutgoingSnapshot, changed: asyncio.Event
+    async def _write_snapshot(
+        self, writer: ResponseWriter, snapshot: OutgoingSnapshot, writable: asyncio.Event
     ) -> None:
-        assert found.message.snapshot is not None
-        head = encode_snapshot(found.message.snapshot)
-        writer.write(len(head).to_bytes(LENGTH_BYTES, "big") + head)
-        async for chunk in found.chunks:
+        assert snapshot.message.snapshot is not None
+        header = encode_snapshot(snapshot.message.snapshot)
+        writer.write(len(header).to_bytes(LENGTH_BYTES, "big") + header)
+        async for chunk in snapshot.chunks:
             writer.write(chunk)
-            while writer.backlog > MAX_BACKLOG:
-                changed.clear()
-                await changed.wait()
+            while writer.backlog > MAX_BACKLOG_BYTES:
+                writable.clear()
+                await writable.wait()

@@ -25,34 +25,34 @@ from typing import Final
 from kvorum.common.config import ServerConfig
 from kvorum.common.log import get_logger
 from kvorum.common.types import MemberID
-from kvorum.member.backend import FILE_NAME, CorruptError, pages
-from kvorum.member.backend.check import CorruptRecords, check_file
+from kvorum.member.backend import DB_FILE_NAME, CorruptDatabaseError, pages
+from kvorum.member.backend.check import RecordChecksumError, check_file_integrity
 from kvorum.member.membership import ClusterMember, quorum
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.errors import (
-    LOST_LOG,
-    DamagedDatabase,
-    LostLog,
-    RolledBackLog,
-    SuspectDatabase,
-    UnrelatedLog,
+    LOG_LOSS_ERRORS,
+    DatabaseIndexMismatchError,
+    LogDatabaseMismatchError,
+    LogLossError,
+    RolledBackLogError,
+    UnusableDatabaseError,
 )
 from kvorum.member.server.repair import advice, log_loss, rejoin
-from kvorum.member.server.repair.force_flag import forces_new_cluster
-from kvorum.member.server.repair.manifest import Fault, Manifest
+from kvorum.member.server.repair.force_flag import should_force_new_cluster
+from kvorum.member.server.repair.manifest import DataDirManifest, StorageFault
 from kvorum.member.server.repair.peer_requests import PeerClient
-from kvorum.member.server.repair.rejoin import CannotReplace, ClusterView
+from kvorum.member.server.repair.rejoin import ClusterView, MemberReplacementError
 from kvorum.member.server.repair.replace_db import (
-    DAMAGED_TOO,
+    PEER_ALSO_CORRUPT_MESSAGE,
     DatabaseReplacer,
-    NoDatabase,
-    applied_index,
+    DatabaseUnavailableError,
     is_older_than_snapshot,
-    listed_peer_urls,
+    read_applied_index,
+    read_peer_urls,
 )
-from kvorum.member.server.repair.startup_check import REJOIN_REQUEST
+from kvorum.member.server.repair.startup_check import REJOIN_REQUEST_FILE
 
-WAIT_SECONDS: Final = 20.0
+PEER_WAIT_SECONDS: Final = 20.0
 """How long to wait for other members, which may be starting, too."""
 RETRY_SECONDS: Final = 1.0
 MAX_REPAIRS: Final = 3
@@ -66,104 +66,124 @@ async def repair_and_open(
     config: ServerConfig,
     http: HttpClient,
     open_member: Callable[[ServerConfig], Awaitable[None]],
-    damage: Exception,
+    corruption: Exception,
 ) -> None:
-    """Repair the ``damage`` that ``open_member`` has raised, and call it again. It gets other
+    """Repair the ``corruption`` that ``open_member`` has raised, and call it again. It gets other
     settings if the member joins its cluster again.
 
     Raises DamagedDatabase or LostLog, with advice for the operator, if no repair is possible.
     """
     for _ in range(MAX_REPAIRS):
-        lg.warn("a file is damaged", error=str(damage))
-        repair = _Repair(config, http, damage, Manifest(Path(config.member_dir)))
-        repaired = await repair.run()
+        lg.warn("a file is damaged", error=str(corruption))
+        repair = _RepairAttempt(config, http, corruption, DataDirManifest(Path(config.member_dir)))
+        new_config = await repair.run()
         try:
-            return await open_member(repaired)
-        except (DamagedDatabase, *LOST_LOG) as error:
-            damage = error
-    raise damage
+            return await open_member(new_config)
+        except (UnusableDatabaseError, *LOG_LOSS_ERRORS) as error:
+            corruption = error
+    raise corruption
 
 
 @dataclass(eq=False, repr=False)
-class _Repair:
-    """One attempt to repair ``damage``."""
+class _RepairAttempt:
+    """One attempt to repair ``corruption``."""
 
     config: ServerConfig
     http: HttpClient
-    damage: Exception
-    manifest: Manifest
+    corruption: Exception
+    manifest: DataDirManifest
     _views: list[ClusterView] = field(default_factory=list)
     _removed: set[MemberID] = field(default_factory=set)
-    _obstacles: dict[str, str] = field(default_factory=dict)
+    _peer_errors: dict[str, str] = field(default_factory=dict)
     """By URL: why that member has not helped."""
     _last_entries: dict[int, tuple[int, int]] = field(default_factory=dict)
     """By member ID: the term and index at the end of its log."""
 
     def __post_init__(self) -> None:
-        self._request = Path(self.config.data_dir) / REJOIN_REQUEST
-        self._deadline = asyncio.get_running_loop().time() + WAIT_SECONDS
-        facts = self.manifest.facts
+        self._request_file = Path(self.config.data_dir) / REJOIN_REQUEST_FILE
+        self._deadline = asyncio.get_running_loop().time() + PEER_WAIT_SECONDS
+        manifest_data = self.manifest.data
         # An operator's request overrides the ID in the old files, which may be another member's.
-        is_requested = self._request.exists() and facts.fault != Fault.LOG_LOST
-        self._former = 0 if is_requested else facts.member_id
+        is_requested = self._request_file.exists() and manifest_data.fault != StorageFault.LOG_LOST
+        self._old_id = 0 if is_requested else manifest_data.member_id
         # The flags may list members that left long ago, or from which this one was split off.
-        urls = self.config.other_urls if facts.peer_urls is None else facts.peer_urls
-        requested = self._request.read_text().split() if self._request.exists() else []
+        urls = (
+            self.config.other_peer_urls
+            if manifest_data.peer_urls is None
+            else manifest_data.peer_urls
+        )
+        requested = self._request_file.read_text().split() if self._request_file.exists() else []
         self._urls = list(dict.fromkeys(requested or urls))
 
     async def run(self) -> ServerConfig:
         """Return the settings for the next attempt to start."""
         # The manifest may be from the time when this member was alone.
-        if self._former and not (self._urls or self.manifest.facts.was_forced):
-            database = Path(self.config.snap_dir) / FILE_NAME
-            self._urls = await asyncio.to_thread(listed_peer_urls, database, self._former)
-        if isinstance(self.damage, DamagedDatabase):
+        if self._old_id and not (self._urls or self.manifest.data.was_forced):
+            database = Path(self.config.snap_dir) / DB_FILE_NAME
+            self._urls = await asyncio.to_thread(read_peer_urls, database, self._old_id)
+        if isinstance(self.corruption, UnusableDatabaseError):
             try:
                 with closing(DatabaseReplacer(self.config, self.manifest)) as replacer:
                     if await self._replace_database(replacer):
                         return self.config
-            except LOST_LOG as error:
-                lost = RolledBackLog if isinstance(error, RolledBackLog) else LostLog
-                self.damage = lost(f"{self.damage}; the log is damaged, too: {error}")
-        if self._successor() is None and not isinstance(self.damage, DamagedDatabase):
+            except LOG_LOSS_ERRORS as error:
+                log_error_type = (
+                    RolledBackLogError if isinstance(error, RolledBackLogError) else LogLossError
+                )
+                self.corruption = log_error_type(
+                    f"{self.corruption}; the log is damaged, too: {error}"
+                )
+        if self._find_view_with_replacement() is None and not isinstance(
+            self.corruption, UnusableDatabaseError
+        ):
             await self._replace_member()
-        if (view := self._successor()) is None:
-            kind = DamagedDatabase if isinstance(self.damage, DamagedDatabase) else LostLog
-            await asyncio.gather(*map(self._ask_for_last_entry, self._views))
-            explanation = await asyncio.to_thread(self._explain)
-            raise kind(f"{self.damage}. {explanation}") from self.damage
-        return await asyncio.to_thread(rejoin.prepare_to_join, self.config, view)
+        if (view := self._find_view_with_replacement()) is None:
+            error_type = (
+                UnusableDatabaseError
+                if isinstance(self.corruption, UnusableDatabaseError)
+                else LogLossError
+            )
+            await asyncio.gather(*map(self._fetch_last_entry, self._views))
+            explanation = await asyncio.to_thread(self._build_operator_advice)
+            raise error_type(f"{self.corruption}. {explanation}") from self.corruption
+        return await asyncio.to_thread(rejoin.prepare_to_rejoin, self.config, view)
 
     async def _replace_database(self, replacer: DatabaseReplacer) -> bool:
-        manifest, self._former = self.manifest, replacer.metadata.NodeID
-        self._removed = replacer.removed_members()
-        replacer.check_log()
-        found = Fault.SUSPECT if isinstance(self.damage, SuspectDatabase) else Fault.DAMAGED
-        if manifest.facts.fault in (Fault.NONE, Fault.DAMAGED):
-            manifest.update(fault=found)
+        manifest, self._old_id = self.manifest, replacer.metadata.NodeID
+        self._removed = replacer.get_removed_members()
+        replacer.check_log_complete()
+        new_fault = (
+            StorageFault.SUSPECT
+            if isinstance(self.corruption, DatabaseIndexMismatchError)
+            else StorageFault.CORRUPT
+        )
+        if manifest.data.fault in (StorageFault.NONE, StorageFault.CORRUPT):
+            manifest.update(fault=new_fault)
         candidates = list(self._urls)
         while True:
-            await self._view_cluster()
-            if self._successor() is not None:
+            await self._refresh_cluster_views()
+            if self._find_view_with_replacement() is not None:
                 return False
             if (
-                await self._fetch(replacer, candidates)
-                or await asyncio.to_thread(replacer.rebuild)
-                or await replacer.fetch_records(self.http, [view.url for view in self._views])
+                await self._fetch_database(replacer, candidates)
+                or await asyncio.to_thread(replacer.prepare_rebuild_from_log)
+                or await replacer.repair_records_from_peers(
+                    self.http, [view.url for view in self._views]
+                )
             ):
-                fault = manifest.facts.fault
-                manifest.update(fault=Fault.NONE, last_fault=fault, last_repair=time.time())
+                fault = manifest.data.fault
+                manifest.update(fault=StorageFault.NONE, last_fault=fault, last_repair=time.time())
                 return True
-            if not candidates or not await self._wait():
+            if not candidates or not await self._wait_before_retry():
                 return False
 
-    async def _fetch(self, replacer: DatabaseReplacer, candidates: list[str]) -> bool:
+    async def _fetch_database(self, replacer: DatabaseReplacer, candidates: list[str]) -> bool:
         """Try each running member in turn. Remove those from ``candidates`` that cannot help."""
         for url in [view.url for view in self._views if view.url in candidates]:
             try:
-                await replacer.fetch(self.http, url)
-            except NoDatabase as error:
-                self._record_obstacle(url, error)
+                await replacer.replace_from_peer(self.http, url)
+            except DatabaseUnavailableError as error:
+                self._record_peer_error(url, error)
                 if error.is_final:
                     candidates.remove(url)
             else:
@@ -173,162 +193,181 @@ class _Repair:
     async def _replace_member(self) -> None:
         """Ask the other members to add a new member in this one's place."""
         # With this flag, the operator has asked to leave the cluster, not to join it again.
-        if forces_new_cluster(self.config):
-            await self._view_cluster()  # the advice depends on who else has the data
+        if should_force_new_cluster(self.config):
+            await self._refresh_cluster_views()  # the advice depends on who else has the data
             return
         candidates = list(self._urls)
         while candidates:
-            await self._view_cluster()
-            if self._successor() is not None:
+            await self._refresh_cluster_views()
+            if self._find_view_with_replacement() is not None:
                 return
             for view in self._views:
                 if view.url in candidates and await self._request_replacement(view, candidates):
-                    await self._view_cluster()
+                    await self._refresh_cluster_views()
                     break
-            if self._successor() is not None or not candidates or not await self._wait():
+            if (
+                self._find_view_with_replacement() is not None
+                or not candidates
+                or not await self._wait_before_retry()
+            ):
                 return
 
     async def _request_replacement(self, view: ClusterView, candidates: list[str]) -> bool:
         """Return whether the member behind ``view`` has replaced this one."""
         try:
-            if view.own is None:
-                raise CannotReplace("it lists no member with this one's peer URLs")
-            if self._former not in (0, view.own.id):
-                raise CannotReplace("it lists another member with this one's peer URLs")
-            rejoin.check_disk(self.config)
-            if await rejoin.request_replacement(self.http, view):
-                self._former = view.own.id
+            if view.local_member is None:
+                raise MemberReplacementError("it lists no member with this one's peer URLs")
+            if self._old_id not in (0, view.local_member.id):
+                raise MemberReplacementError("it lists another member with this one's peer URLs")
+            rejoin.check_disk_for_rejoin(self.config)
+            if await rejoin.request_member_replacement(self.http, view):
+                self._old_id = view.local_member.id
                 return True
             candidates.remove(view.url)
-            raise CannotReplace("it runs etcd, which cannot replace this member by itself")
-        except CannotReplace as error:
-            self._record_obstacle(view.url, error)
+            raise MemberReplacementError("it runs etcd, which cannot replace this member by itself")
+        except MemberReplacementError as error:
+            self._record_peer_error(view.url, error)
             return False
 
-    async def _view_cluster(self) -> None:
-        requests = [rejoin.view_cluster(self.config, self.http, url) for url in self._urls]
-        cluster_id = self.manifest.facts.cluster_id if self._former else 0
+    async def _refresh_cluster_views(self) -> None:
+        requests = [rejoin.fetch_cluster_view(self.config, self.http, url) for url in self._urls]
+        cluster_id = self.manifest.data.cluster_id if self._old_id else 0
         self._views = []
         for url, view in zip(self._urls, await asyncio.gather(*requests), strict=True):
             if view is None:
-                self._record_obstacle(url, "it is not responding")
+                self._record_peer_error(url, "it is not responding")
             elif cluster_id not in (0, view.cluster_id):
-                self._record_obstacle(url, "it belongs to another cluster")
+                self._record_peer_error(url, "it belongs to another cluster")
             elif any(member.id in self._removed for member in view.members):
                 # It is behind, or --force-new-cluster has split this member off from it.
-                self._record_obstacle(url, "it lists a member that has been removed")
+                self._record_peer_error(url, "it lists a member that has been removed")
             else:
                 self._views.append(view)
 
-    async def _ask_for_last_entry(self, view: ClusterView) -> None:
+    async def _fetch_last_entry(self, view: ClusterView) -> None:
         peers = PeerClient(self.http, view.cluster_id)
-        reply = await peers.request([view.url], f"{log_loss.PATH}{self._former:x}")
-        if (witness := log_loss.parse_witness(reply)) is not None:
-            self._last_entries[witness.member] = witness.last_term, witness.last_index
+        response = await peers.request(
+            [view.url], f"{log_loss.ACKNOWLEDGEMENTS_PATH}{self._old_id:x}"
+        )
+        if (report := log_loss.parse_ack_report(response)) is not None:
+            self._last_entries[report.member] = report.last_term, report.last_index
 
-    def _successor(self) -> ClusterView | None:
+    def _find_view_with_replacement(self) -> ClusterView | None:
         """Return a member list with a new member that is waiting in this one's place."""
-        if forces_new_cluster(self.config):
+        if should_force_new_cluster(self.config):
             return None
-        return next((view for view in self._views if view.has_successor(self._former)), None)
+        return next(
+            (view for view in self._views if view.has_pending_replacement(self._old_id)), None
+        )
 
-    def _record_obstacle(self, url: str, why: object) -> None:
-        if self._obstacles.get(url) != str(why):
-            self._obstacles[url] = str(why)
-            lg.warn("another member cannot help with the repair", address=url, reason=str(why))
+    def _record_peer_error(self, url: str, reason: object) -> None:
+        if self._peer_errors.get(url) != str(reason):
+            self._peer_errors[url] = str(reason)
+            lg.warn("another member cannot help with the repair", address=url, reason=str(reason))
 
-    async def _wait(self) -> bool:
+    async def _wait_before_retry(self) -> bool:
         """Pause before the next attempt. Return false instead if the time is up."""
         if asyncio.get_running_loop().time() >= self._deadline:
             return False
         await asyncio.sleep(RETRY_SECONDS)
         return True
 
-    def _explain(self) -> str:
+    def _build_operator_advice(self) -> str:
         """Return why there was no repair, and what the operator can do. This blocks."""
-        if forces_new_cluster(self.config) and self._views:
+        if should_force_new_cluster(self.config) and self._views:
             return (
                 "--force-new-cluster needs intact files. Other members are running, so start this"
                 " one without the flag, or use the flag on one of them"
             )
-        if self.manifest.facts.forked_from:
-            loss = advice.accept_loss(self.config, self._assess_database(), has_peers=True)
-            return f"{advice.FORKED} {loss}"
-        obstacles = "; ".join(f"{url}: {why}" for url, why in self._obstacles.items())
-        why = f"No other member could help ({obstacles}). " if obstacles else ""
+        if self.manifest.data.forked_from:
+            loss_advice = advice.advise_accept_data_loss(
+                self.config, self._assess_database(), has_peers=True
+            )
+            return f"{advice.FORKED_LOG_ADVICE} {loss_advice}"
+        peer_errors = "; ".join(f"{url}: {reason}" for url, reason in self._peer_errors.items())
+        prefix = f"No other member could help ({peer_errors}). " if peer_errors else ""
         start_others = "If other members are down, start them, then start this member again."
-        remains = self._assess_database()
+        surviving = self._assess_database()
         # Until the others have these records, they may be unable to change the members.
-        if remains is advice.Remains.MOST_RECORDS and DAMAGED_TOO in obstacles:
-            return why + advice.give_records(self.config)
+        if (
+            surviving is advice.SurvivingData.MOST_RECORDS
+            and PEER_ALSO_CORRUPT_MESSAGE in peer_errors
+        ):
+            return prefix + advice.advise_salvage_on_peer(self.config)
         for view in self._views:
             for listed in view.members:
-                if listed.id == self._former and listed != view.own:
-                    return why + advice.correct_peer_urls(listed)
+                if listed.id == self._old_id and listed != view.local_member:
+                    return prefix + advice.advise_fix_peer_urls(listed)
         for view in self._views:
             voters = [member for member in view.members if not member.is_learner]
-            running_ids = {member.id for member in self._running(voters)}
+            running_ids = {member.id for member in self._filter_running_members(voters)}
             if len(running_ids) > len(voters) // 2:
-                staying = [member for member in voters if member != view.own]
+                staying = [member for member in voters if member != view.local_member]
                 # Otherwise, the cluster would allow the removal, but not the addition.
-                if not quorum.healthy_to_add(staying, running_ids.__contains__):
-                    why += f"{start_others} If they are permanently lost, remove them first. "
-                return why + advice.replace_member(self.config, view)
-        if remains is advice.Remains.MOST_RECORDS:
-            start_others += f" {advice.copy_records(self.config)}"
+                if not quorum.has_connected_quorum_after_add(staying, running_ids.__contains__):
+                    prefix += f"{start_others} If they are permanently lost, remove them first. "
+                return prefix + advice.advise_replace_member(self.config, view)
+        if surviving is advice.SurvivingData.MOST_RECORDS:
+            start_others += f" {advice.advise_salvage_from_peer(self.config)}"
         for view in self._views:
             # Even a learner has more than a backup.
-            if running := self._running(sorted(view.members, key=lambda one: one.is_learner)):
-                force = advice.force_new_cluster(self.config, view, self._most_recent(running))
-                return f"{why}{start_others} {force}"
-        loss = advice.accept_loss(self.config, remains, has_peers=bool(obstacles))
-        if not obstacles and self.manifest.facts.peer_urls is None:
+            if running := self._filter_running_members(
+                sorted(view.members, key=lambda member: member.is_learner)
+            ):
+                force = advice.advise_force_new_cluster(
+                    self.config, view, self._pick_most_up_to_date(running)
+                )
+                return f"{prefix}{start_others} {force}"
+        loss_advice = advice.advise_accept_data_loss(
+            self.config, surviving, has_peers=bool(peer_errors)
+        )
+        if not peer_errors and self.manifest.data.peer_urls is None:
             return (
                 "If the cluster has other members, list them in --initial-cluster, and start this"
-                f" member again. Only if it has none, continue as follows. {loss}"
+                f" member again. Only if it has none, continue as follows. {loss_advice}"
             )
-        if not obstacles:
-            return f"No other member has a copy. {loss}"
+        if not peer_errors:
+            return f"No other member has a copy. {loss_advice}"
         return (
-            f"{why}{start_others} Only if they are permanently lost, continue with this member"
-            f" alone. {loss}"
+            f"{prefix}{start_others} Only if they are permanently lost, continue with this member"
+            f" alone. {loss_advice}"
         )
 
-    def _most_recent(self, members: list[ClusterMember]) -> ClusterMember:
+    def _pick_most_up_to_date(self, members: list[ClusterMember]) -> ClusterMember:
         """Return the member with the most up-to-date log (Raft paper, section 5.4.1), or the first
         one if that is unknown, as with etcd."""
         if any(member.id not in self._last_entries for member in members):
             return members[0]
         return max(members, key=lambda member: self._last_entries[member.id])
 
-    def _running(self, members: list[ClusterMember]) -> list[ClusterMember]:
+    def _filter_running_members(self, members: list[ClusterMember]) -> list[ClusterMember]:
         urls = {view.url for view in self._views}
         return [member for member in members if not urls.isdisjoint(member.peer_urls)]
 
-    def _assess_database(self) -> advice.Remains:
-        database = Path(self.config.snap_dir) / FILE_NAME
-        is_rolled_back = isinstance(self.damage, RolledBackLog)
-        has_content = applied_index(database) > 0 or not pages.SUPPORTED
-        can_replay = self.manifest.facts.can_replay(self.config.max_learners)
+    def _assess_database(self) -> advice.SurvivingData:
+        database = Path(self.config.snap_dir) / DB_FILE_NAME
+        is_rolled_back = isinstance(self.corruption, RolledBackLogError)
+        has_content = read_applied_index(database) > 0 or not pages.LAYOUT_SUPPORTED
+        can_replay = self.manifest.data.can_replay_log(self.config.max_learners)
         if is_rolled_back and not self._urls and (has_content or can_replay):
-            return advice.Remains.OLD_LOG
-        if isinstance(self.damage, UnrelatedLog):
-            return advice.Remains.NOTHING
+            return advice.SurvivingData.OLD_LOG
+        if isinstance(self.corruption, LogDatabaseMismatchError):
+            return advice.SurvivingData.NOTHING
         try:
-            check_file(database, records=True)
-        except CorruptError as error:
-            is_partial = isinstance(error, CorruptRecords)
-            return advice.Remains.MOST_RECORDS if is_partial else advice.Remains.NOTHING
+            check_file_integrity(database, check_records=True)
+        except CorruptDatabaseError as error:
+            is_partial = isinstance(error, RecordChecksumError)
+            return advice.SurvivingData.MOST_RECORDS if is_partial else advice.SurvivingData.NOTHING
         except OSError:
-            return advice.Remains.NOTHING
-        if isinstance(self.damage, SuspectDatabase):
-            return advice.Remains.SUSPECT_RECORDS
-        if isinstance(self.damage, DamagedDatabase) or not has_content:
-            return advice.Remains.NOTHING
-        fault = self.manifest.facts.fault
-        if fault in (Fault.SUSPECT, Fault.DIVERGED):
-            return advice.Remains.UNTRUSTED_DATABASE
+            return advice.SurvivingData.NOTHING
+        if isinstance(self.corruption, DatabaseIndexMismatchError):
+            return advice.SurvivingData.SUSPECT_RECORDS
+        if isinstance(self.corruption, UnusableDatabaseError) or not has_content:
+            return advice.SurvivingData.NOTHING
+        fault = self.manifest.data.fault
+        if fault in (StorageFault.SUSPECT, StorageFault.DIVERGED):
+            return advice.SurvivingData.UNTRUSTED_DATABASE
         # If the log was rolled back, the database was, too, or the start would have noticed.
-        if is_rolled_back or fault == Fault.LOG_LOST or is_older_than_snapshot(database):
-            return advice.Remains.OLD_DATABASE
-        return advice.Remains.DATABASE
+        if is_rolled_back or fault == StorageFault.LOG_LOST or is_older_than_snapshot(database):
+            return advice.SurvivingData.OLD_DATABASE
+        return advice.SurvivingData.DATABASE

@@ -17,7 +17,7 @@ from kvorum.common.pb import authpb
 from kvorum.member.backend import Backend, Bucket
 from kvorum.member.membership import ClusterMember
 
-Meaning = tuple[object, object]
+NormalizedRow = tuple[object, object]
 """The essential part of a row, and its details. None means that there is no such part.
 
 Details can differ in a healthy cluster that was taken over from etcd. For example, each member of
@@ -26,81 +26,81 @@ disagrees, but without a majority, they are no reason to stop the cluster.
 """
 
 
-def _lease(key: bytes, value: bytes) -> Meaning:
+def _normalize_lease(key: bytes, value: bytes) -> NormalizedRow:
     # The stored times depend on each member's flags.
     return True, None
 
 
-def _member(key: bytes, value: bytes) -> Meaning:
+def _normalize_member(key: bytes, value: bytes) -> NormalizedRow:
     member = ClusterMember.from_json(value)
     # etcd 3.5.1 to 3.5.19 do not store the result of `member update` in this table.
     return member.is_learner, (member.name, member.peer_urls, member.client_urls)
 
 
-def _cluster(key: bytes, value: bytes) -> Meaning:
+def _normalize_cluster_row(key: bytes, value: bytes) -> NormalizedRow:
     if key != b"downgrade":
         return None, value
     fields = parse_json(value)
     return None, fields["target-version"] if fields.get("enabled") else None
 
 
-def _auth(key: bytes, value: bytes) -> Meaning:
+def _normalize_auth_row(key: bytes, value: bytes) -> NormalizedRow:
     # A missing row means that authentication is disabled, or that the revision is 1.
     if key == b"authEnabled":
         return value == b"\x01" or None, None
     return None, value if int.from_bytes(value, "big") > 1 else None
 
 
-def _user(key: bytes, value: bytes) -> Meaning:
+def _normalize_user(key: bytes, value: bytes) -> NormalizedRow:
     user = authpb.User.FromString(value)
     return (sorted(user.roles), user.options.no_password), user.password
 
 
-def _role(key: bytes, value: bytes) -> Meaning:
+def _normalize_role(key: bytes, value: bytes) -> NormalizedRow:
     permissions = authpb.Role.FromString(value).keyPermission
-    return sorted((one.key, one.range_end, one.permType) for one in permissions), None
+    return sorted((perm.key, perm.range_end, perm.permType) for perm in permissions), None
 
 
-_MEANINGS: Final[dict[str, Callable[[bytes, bytes], Meaning]]] = {
-    Bucket.LEASE: _lease,
+_NORMALIZERS: Final[dict[str, Callable[[bytes, bytes], NormalizedRow]]] = {
+    Bucket.LEASE: _normalize_lease,
     Bucket.ALARM: lambda key, value: (True, None),
-    Bucket.MEMBERS: _member,
+    Bucket.MEMBERS: _normalize_member,
     Bucket.MEMBERS_REMOVED: lambda key, value: (None, True),
-    Bucket.CLUSTER: _cluster,
-    Bucket.AUTH: _auth,
-    Bucket.AUTH_USERS: _user,
-    Bucket.AUTH_ROLES: _role,
+    Bucket.CLUSTER: _normalize_cluster_row,
+    Bucket.AUTH: _normalize_auth_row,
+    Bucket.AUTH_USERS: _normalize_user,
+    Bucket.AUTH_ROLES: _normalize_role,
 }
 """The bucket ``meta`` is missing, because it describes each member's own progress."""
 
 
 class TableDigest:
     """Follows the changes to a backend. ``essential`` and ``details`` are the digests of the two
-    parts of a `Meaning`."""
+    parts of a `NormalizedRow`."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self.reload()
-        backend.on_change = self._change
+        backend.on_change = self._on_row_change
 
     def reload(self) -> None:
         """Read all rows, because the content of the backend is new."""
         self.essential = self.details = 0
-        for bucket in _MEANINGS:
+        for bucket in _NORMALIZERS:
             for key, value in self._backend.scan(bucket):
-                self._add(1, bucket, key, value)
+                self._update_digests(1, bucket, key, value)
 
-    def _change(self, bucket: str, key: bytes, value: bytes | None) -> None:
-        if bucket not in _MEANINGS:
+    def _on_row_change(self, bucket: str, key: bytes, value: bytes | None) -> None:
+        if bucket not in _NORMALIZERS:
             return
         previous = self._backend.get(bucket, key)
         if previous is not None:
-            self._add(-1, bucket, key, previous)
+            self._update_digests(-1, bucket, key, previous)
         if value is not None:
-            self._add(1, bucket, key, value)
+            self._update_digests(1, bucket, key, value)
 
-    def _add(self, sign: int, bucket: str, key: bytes, value: bytes) -> None:
-        essential, details = _MEANINGS[bucket](key, value)
+    def _update_digests(self, sign: int, bucket: str, key: bytes, value: bytes) -> None:
+        essential, details = _NORMALIZERS[bucket](key, value)
         name = bucket.encode() + key
         # Unlike `repr`, `ascii` does not depend on the Unicode version of Python.
         if essential is not None:

@@ -3,9 +3,9 @@
 Examining every call would cost a tenth of the member's throughput. Instead:
 
 - Each method counts its calls anyway.
-- The callers are determined from a sample (`sampling`). If a method has at most `SAMPLES` calls per
+- The callers are determined from a sample (`sampling`). If a method has at most `SAMPLES_PER_SECOND` calls per
   second, all of them are examined, and the numbers are exact.
-- Large requests and responses are rare but matter most, so all of them are reported (`HEAVY`).
+- Large requests and responses are rare but matter most, so all of them are reported (`LARGE_MESSAGE_BYTES`).
 - A stream counts its own messages and bytes, which are read regularly.
 
 The samples are only collected here. `kvorum.sidecar.insight.traffic` evaluates them in the sidecar.
@@ -20,148 +20,166 @@ from time import perf_counter
 from typing import Any, Final
 
 from kvorum.common.errors import Code
-from kvorum.common.h2.server.call import MAX_ASKED
-from kvorum.common.h2.server.method import Method, Tally
-from kvorum.member.ipc.names import MAX_LABEL, MAX_PREFIX
-from kvorum.member.server.sidecar.sampling import Plan, first_key, has_end
-from kvorum.member.server.upkeep.late import Late
-from kvorum.member.server.upkeep.steps import LEAST, SlowSteps
+from kvorum.common.h2.server.call import MAX_REQUEST_PREFIX_BYTES
+from kvorum.common.h2.server.method import CallCounter, GrpcMethod
+from kvorum.member.ipc.names import MAX_LABEL_CHARS, MAX_PREFIX_BYTES
+from kvorum.member.server.sidecar.sampling import SamplingSchedule, extract_first_key, has_range_end
+from kvorum.member.server.upkeep.late import SlowRequest
+from kvorum.member.server.upkeep.steps import MIN_STEP_SECONDS, SlowStepTracker
 
-VISITS: Final = 1000
+MAX_STREAMS_PER_POLL: Final = 1000
 """Maximum number of streams whose counters are read at once."""
-MOST: Final = 10_000
+MAX_SAMPLES: Final = 10_000
 """Maximum number of samples of each kind in a report. Further ones are dropped."""
-_RANGE: Final = "/etcdserverpb.KV/Range"
+_RANGE_PATH: Final = "/etcdserverpb.KV/Range"
 
-Row = tuple[Any, ...]
-"""A `kvorum.member.ipc.observed.Sample`."""
+SampleRow = tuple[Any, ...]
+"""A `kvorum.member.ipc.observed.RpcSample`."""
 
 
 class CallSampler:
-    """Collects samples until `take` is called. ``steps`` knows what took long in a slow call."""
+    """Collects samples until `drain_samples` is called. ``steps`` knows what took long in a slow call."""
 
-    def __init__(self, steps: SlowSteps) -> None:
+    def __init__(self, steps: SlowStepTracker) -> None:
         self._steps = steps
-        self._methods: Mapping[str, Method] = {}
-        self._ended: dict[str, int] = {}  # finished calls of each method, as last reported
-        self._plans: dict[Tally, Plan] = {}
+        self._methods: Mapping[str, GrpcMethod] = {}
+        self._finished_counts: dict[
+            str, int
+        ] = {}  # finished calls of each method, as last reported
+        self._schedules: dict[CallCounter, SamplingSchedule] = {}
         self._streams: dict[Any, list[Any]] = {}
         """The path of each stream, and the messages and bytes that were reported."""
-        self._unvisited: list[Any] = []
-        self._begin()
+        self._unpolled: list[Any] = []
+        self._reset_samples()
 
-    def _begin(self) -> None:
-        self._sampled: list[Row] = []
-        self._exact: list[Row] = []
-        self._late: list[Row] = []
+    def _reset_samples(self) -> None:
+        self._sampled: list[SampleRow] = []
+        self._exact: list[SampleRow] = []
+        self._slow: list[SampleRow] = []
 
-    def follow(self, methods: Mapping[str, Method]) -> None:
+    def start_sampling(self, methods: Mapping[str, GrpcMethod]) -> None:
         """Start to sample the calls of these methods, by path. Call this before the first call."""
         # A stream is a single call, so its messages are counted instead.
-        self._methods = {path: one for path, one in methods.items() if not one.streaming}
-        self._ended = {path: sum(one.handled) for path, one in self._methods.items()}
+        self._methods = {path: method for path, method in methods.items() if not method.streaming}
+        self._finished_counts = {
+            path: sum(method.handled) for path, method in self._methods.items()
+        }
         for path, method in methods.items():
-            method.sample = partial(self._opened if method.streaming else self._begun, path)
+            method.sampler = partial(
+                self._on_stream_opened if method.streaming else self._on_call_started, path
+            )
 
-    def take(self) -> tuple[list[Row], list[Row], list[Row], dict[str, int]]:
+    def drain_samples(
+        self,
+    ) -> tuple[list[SampleRow], list[SampleRow], list[SampleRow], dict[str, int]]:
         """Return the samples since the last call: of calls, exact ones, and of slow calls; and the
         number of finished calls of each method."""
-        self._visit_streams()
-        found = self._sampled, self._exact, self._late
-        self._begin()
-        ended = {}
+        self._poll_streams()
+        samples = self._sampled, self._exact, self._slow
+        self._reset_samples()
+        finished_counts = {}
         for path, method in self._methods.items():
             total = sum(method.handled)
-            if total != self._ended[path]:
-                ended[path] = total - self._ended[path]
-                self._ended[path] = total
-        return *found, ended
+            if total != self._finished_counts[path]:
+                finished_counts[path] = total - self._finished_counts[path]
+                self._finished_counts[path] = total
+        return *samples, finished_counts
 
     def tick(self) -> None:
         """Adapt the sampling to the rate of calls. Call this once per second."""
-        for plan in self._plans.values():
-            plan.tick()
+        for schedule in self._schedules.values():
+            schedule.tick()
 
     # Calls
 
-    def _begun(self, path: str, call: Any, tally: Tally) -> Callable[[Any], None]:
-        plan = self._plans.get(tally)
-        if plan is None:
-            plan = self._plans[tally] = Plan(tally, random)
-        return partial(self._answered, path, plan.take(), perf_counter())
+    def _on_call_started(self, path: str, call: Any, counter: CallCounter) -> Callable[[Any], None]:
+        schedule = self._schedules.get(counter)
+        if schedule is None:
+            schedule = self._schedules[counter] = SamplingSchedule(counter, random)
+        return partial(self._on_call_finished, path, schedule.take_sample(), perf_counter())
 
-    def _answered(self, path: str, stands_for: int, began: float, call: Any) -> None:
-        seconds = perf_counter() - began
-        if len(self._sampled) < MOST:
-            steps = self._steps.spent(seconds) if seconds >= LEAST else []
+    def _on_call_finished(self, path: str, weight: int, started_at: float, call: Any) -> None:
+        seconds = perf_counter() - started_at
+        if len(self._sampled) < MAX_SAMPLES:
+            steps = self._steps.get_recent_totals(seconds) if seconds >= MIN_STEP_SECONDS else []
             self._sampled.append(
                 (
                     path,
-                    *_sender(call),
-                    first_key(path, call.asked),
-                    stands_for,
+                    *_get_user_and_address(call),
+                    extract_first_key(path, call.request_prefix),
+                    weight,
                     call.received,
                     call.sent,
                     seconds,
                     int(call.code),
-                    path == _RANGE and has_end(call.asked),
+                    path == _RANGE_PATH and has_range_end(call.request_prefix),
                     steps,
                 )
             )
 
-    def heavy(self, call: object, path: str, key: bytes, size: int) -> None:
-        """Report a request or a response of ``size`` bytes, which is at least `HEAVY`. ``key`` is
+    def record_large_message(self, call: object, path: str, key: bytes, size: int) -> None:
+        """Report a request or a response of ``size`` bytes, which is at least `LARGE_MESSAGE_BYTES`. ``key`` is
         its first key."""
-        if len(self._exact) < MOST:
-            self._exact.append((path, *_sender(call), key[: MAX_PREFIX + 1], 0, size, 0))
+        if len(self._exact) < MAX_SAMPLES:
+            self._exact.append(
+                (path, *_get_user_and_address(call), key[: MAX_PREFIX_BYTES + 1], 0, size, 0)
+            )
 
-    def late(self, late: Late, steps: Sequence[tuple[str, float]]) -> None:
+    def record_slow_request(self, slow: SlowRequest, steps: Sequence[tuple[str, float]]) -> None:
         """Report a call that was slow enough to be logged."""
-        call: Any = late.call
-        request = b"" if late.request is None else late.request.SerializeToString()[:MAX_ASKED]
-        if late.waited is not None:
-            reading = late.seconds - late.waited
-            steps = [("waiting to be up to date", late.waited), ("reading", reading), *steps]
-        code = Code.OK if late.answer_size else call.code
-        is_range = call.path == _RANGE and has_end(request)
-        sender = (call.path, *_sender(call), first_key(call.path, request))
-        if len(self._late) < MOST:
-            self._late.append((*sender, 1, 0, 0, late.seconds, int(code), is_range, list(steps)))
+        call: Any = slow.call
+        request = (
+            b""
+            if slow.request is None
+            else slow.request.SerializeToString()[:MAX_REQUEST_PREFIX_BYTES]
+        )
+        if slow.waited is not None:
+            read_seconds = slow.seconds - slow.waited
+            steps = [("waiting to be up to date", slow.waited), ("reading", read_seconds), *steps]
+        code = Code.OK if slow.response_size else call.code
+        is_range = call.path == _RANGE_PATH and has_range_end(request)
+        sender = (call.path, *_get_user_and_address(call), extract_first_key(call.path, request))
+        if len(self._slow) < MAX_SAMPLES:
+            self._slow.append((*sender, 1, 0, 0, slow.seconds, int(code), is_range, list(steps)))
 
     # Streams
 
-    def _opened(self, path: str, call: Any, tally: Tally) -> Callable[[Any], None]:
-        tally.due = tally.started + 1  # each one is sampled
+    def _on_stream_opened(
+        self, path: str, call: Any, counter: CallCounter
+    ) -> Callable[[Any], None]:
+        counter.next_sample = counter.started + 1  # each one is sampled
         self._streams[call] = [path, 0, 0]
-        return self._closed
+        return self._on_stream_closed
 
-    def _closed(self, call: Any) -> None:
-        self._visit(call, self._streams.pop(call), int(call.code))
+    def _on_stream_closed(self, call: Any) -> None:
+        self._record_stream_traffic(call, self._streams.pop(call), int(call.code))
 
-    def _visit_streams(self) -> None:
-        if not self._unvisited:
-            self._unvisited = list(self._streams)
-        visited = self._unvisited[-VISITS:]
-        del self._unvisited[-VISITS:]
-        for call in visited:
-            # Streams that have ended since this list was made were reported by `_closed`.
+    def _poll_streams(self) -> None:
+        if not self._unpolled:
+            self._unpolled = list(self._streams)
+        polled = self._unpolled[-MAX_STREAMS_PER_POLL:]
+        del self._unpolled[-MAX_STREAMS_PER_POLL:]
+        for call in polled:
+            # Streams that have ended since this list was made were reported by `_on_stream_closed`.
             stream = self._streams.get(call)
             if stream is not None:
-                self._visit(call, stream, Code.OK)
+                self._record_stream_traffic(call, stream, Code.OK)
 
-    def _visit(self, call: Any, stream: list[Any], code: int) -> None:
+    def _record_stream_traffic(self, call: Any, stream: list[Any], code: int) -> None:
         """Report what was transferred since the last visit. Each message from the client counts as
         a call."""
         path, messages, size = stream
         stream[1:] = call.messages, call.received + call.sent
-        more = (call.messages - messages, stream[2] - size)
-        if (any(more) or code) and len(self._exact) < MOST:
-            key = first_key(path, call.asked)
-            self._exact.append((path, *_sender(call), key, *more, 0, 0.0, int(code)))
+        deltas = (call.messages - messages, stream[2] - size)
+        if (any(deltas) or code) and len(self._exact) < MAX_SAMPLES:
+            key = extract_first_key(path, call.request_prefix)
+            self._exact.append(
+                (path, *_get_user_and_address(call), key, *deltas, 0, 0.0, int(code))
+            )
 
 
-def _sender(call: Any) -> tuple[str, str]:
+def _get_user_and_address(call: Any) -> tuple[str, str]:
     """Return the user and the address. The port is left out, because it is different for each
     connection."""
     address = getattr(call, "peer", "").rpartition(":")[0].strip("[]")
-    return call.principal.user[:MAX_LABEL], address[:MAX_LABEL]
+    return call.principal.user[:MAX_LABEL_CHARS], address[:MAX_LABEL_CHARS]

@@ -16,112 +16,115 @@ from typing import Any, Final, Protocol
 
 from kvorum.common import helpers
 from kvorum.common.errors import EtcdError
-from kvorum.common.failures import brief
-from kvorum.common.forks import NO_FORK, PRIVATE
+from kvorum.common.failures import format_truncated_error
+from kvorum.common.forks import CLOSE_ON_FORK, FORK_LOCK
 from kvorum.common.log import get_logger
-from kvorum.member.ipc.connection import Disconnected, Function, ProcessConnection
-from kvorum.member.server.sidecar.reports import Reporter
+from kvorum.member.ipc.connection import DisconnectedError, MessageHandler, ProcessConnection
+from kvorum.member.server.sidecar.reports import ActivityReporter
 
-MODULE: Final = "kvorum.sidecar"
-INTERVAL: Final = 1.0
+SIDECAR_MODULE: Final = "kvorum.sidecar"
+REPORT_INTERVAL_SECONDS: Final = 1.0
 """Seconds between two reports."""
-PATIENCE: Final = 30
+MAX_UNACKED_REPORTS: Final = 30
 """Number of reports that the sidecar may leave unanswered before it is killed. Time during which
 this process did not run does not count, because a suspended virtual machine stops both."""
-COMPACTION_PATIENCE: Final = 5.0
+COMPACTION_WAIT_SECONDS: Final = 5.0
 """Maximum number of seconds for which a compaction waits for backups."""
-MAX_KEPT: Final = 4 << 20
+MAX_RETAINED_BYTES: Final = 4 << 20
 """Bytes of reports to keep for a sidecar that is started later."""
-MAX_UNSENT: Final = 4 << 20
+MAX_UNSENT_BYTES: Final = 4 << 20
 """If more bytes than this are waiting for the sidecar, reports are dropped."""
-MAX_PAUSE: Final = 60.0
+MAX_BACKOFF_SECONDS: Final = 60.0
 """Maximum number of seconds before a sidecar that keeps failing is started again."""
-SOUND: Final = 60.0
+STABLE_UPTIME_SECONDS: Final = 60.0
 """A sidecar that has run for this many seconds is started again without a pause."""
 
 lg = get_logger()
 
 
-class RunningSidecar(Protocol):
+class SidecarProcessHandle(Protocol):
     """A running sidecar."""
 
     def kill(self) -> None: ...
 
-    async def ended(self) -> str:
+    async def wait_for_exit(self) -> str:
         """Wait until it has ended, and return how."""
 
 
-Launch = Callable[[ProcessConnection], Awaitable[RunningSidecar]]
+SidecarLauncher = Callable[[ProcessConnection], Awaitable[SidecarProcessHandle]]
 """Starts a sidecar, and connects it."""
 
 
-class _Process:
+class _SubprocessHandle:
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self._process = process
 
     def kill(self) -> None:
         self._process.kill()
 
-    async def ended(self) -> str:
-        await asyncio.to_thread(helpers.reap, self._process)
+    async def wait_for_exit(self) -> str:
+        await asyncio.to_thread(helpers.reap_process, self._process)
         return f"exit code {self._process.returncode}"
 
 
-async def start_process(connection: ProcessConnection) -> RunningSidecar:
+async def start_sidecar_process(connection: ProcessConnection) -> SidecarProcessHandle:
     """Start the sidecar in another process. It exits as soon as the connection is closed."""
-    with NO_FORK:
-        ours, theirs = socket.socketpair()
-        PRIVATE.add(ours)
-        with theirs:
-            process = helpers.start(
-                MODULE, str(theirs.fileno()), stdout=subprocess.DEVNULL, pass_fds=(theirs.fileno(),)
+    with FORK_LOCK:
+        parent_sock, child_sock = socket.socketpair()
+        CLOSE_ON_FORK.add(parent_sock)
+        with child_sock:
+            process = helpers.start_worker_process(
+                SIDECAR_MODULE,
+                str(child_sock.fileno()),
+                stdout=subprocess.DEVNULL,
+                pass_fds=(child_sock.fileno(),),
             )
     loop = asyncio.get_running_loop()
-    await loop.create_connection(lambda: connection, sock=ours)
-    return _Process(process)
+    await loop.create_connection(lambda: connection, sock=parent_sock)
+    return _SubprocessHandle(process)
 
 
-class Sidecar:
+class SidecarSupervisor:
     """The sidecar of a member, which is started when it is needed.
 
-    ``first`` is what it is told first. ``handlers`` has the functions that it can call, by name.
-    ``on_end`` is called after it has ended.
+    ``init_args`` is what it is told first. ``handlers`` has the functions that it can call, by name.
+    ``on_exit`` is called after it has ended.
     """
 
     def __init__(
         self,
-        reporter: Reporter,
+        reporter: ActivityReporter,
         *,
-        first: tuple[Any, ...],
-        handlers: Mapping[str, Function],
-        on_end: Callable[[], None],
+        init_args: tuple[Any, ...],
+        handlers: Mapping[str, MessageHandler],
+        on_exit: Callable[[], None],
     ) -> None:
-        self.launch: Launch = start_process
+        self.launch: SidecarLauncher = start_sidecar_process
         """How to start it. Simulations and tests do it differently."""
         self._reporter = reporter
-        self._first = first
-        self._handlers: dict[str, Function] = {
+        self._init_args = init_args
+        self._handlers: dict[str, MessageHandler] = {
             **handlers,
-            "heard": self._heard,
-            "report": self.report,
+            "heard": self._on_report_acked,
+            "report": self.send_report,
         }
-        self._on_end = on_end
+        self._on_exit = on_exit
         self._loop = asyncio.get_running_loop()
         self._reports: deque[bytes] = deque()
-        self._size = 0
+        self._retained_bytes = 0
         self._connection: ProcessConnection | None = None
-        self._life: asyncio.Task[None] | None = None
+        self._supervisor_task: asyncio.Task[None] | None = None
         self._ready = asyncio.Event()
-        self._kept = self._stopped = False
+        self._keep_running = self._stopped = False
         self._waiting = 0  # callers that wait for the start
-        self._unanswered = self._dropped = self._told = 0
+        self._unacked = self._dropped = self._last_acked = 0
 
-    def keep(self) -> None:
+    def keep_running(self) -> None:
         """Start the sidecar, and keep it running even while nobody asks it anything."""
-        self._kept = True
-        self._begin()
+        self._keep_running = True
+        self._ensure_started()
 
-    async def ask(self, name: str, *arguments: Any) -> Any:
+    async def call(self, name: str, *arguments: Any) -> Any:
         """Call a function of the sidecar, which may have to be started first.
 
         Raises:
@@ -129,116 +132,122 @@ class Sidecar:
         """
         while self._connection is None:
             if self._stopped:
-                raise Disconnected
-            self._begin()
+                raise DisconnectedError
+            self._ensure_started()
             self._waiting += 1
             try:
                 await self._ready.wait()
             finally:
                 self._waiting -= 1
         connection = self._connection
-        self.report()
-        return await connection.ask(name, *arguments)
+        self.send_report()
+        return await connection.request(name, *arguments)
 
-    async def compacting(self, revision: int) -> None:
+    async def wait_for_backups_before_compaction(self, revision: int) -> None:
         """Let the backups save everything that a compaction is about to delete, if that is
         quick."""
         if self._connection is not None:
             try:
-                async with asyncio.timeout(COMPACTION_PATIENCE):
-                    await self._connection.ask("compacting", revision)
+                async with asyncio.timeout(COMPACTION_WAIT_SECONDS):
+                    await self._connection.request("compacting", revision)
             except (TimeoutError, EtcdError):
                 lg.warn(
                     "a compaction deletes revisions that are not in the backups", revision=revision
                 )
 
     def tick(self) -> None:
-        """Send a report, and check whether the sidecar responds. Call this every `INTERVAL`
+        """Send a report, and check whether the sidecar responds. Call this every `REPORT_INTERVAL_SECONDS`
         seconds."""
         self._reporter.calls.tick()
-        self.report()
+        self.send_report()
         if self._connection is not None:
-            self._unanswered += 1
-            if self._unanswered == PATIENCE:
+            self._unacked += 1
+            if self._unacked == MAX_UNACKED_REPORTS:
                 lg.warn("killing the sidecar process, because it does not respond")
-                self._running.kill()
+                self._process.kill()
 
-    def report(self) -> None:
+    def send_report(self) -> None:
         """Tell the sidecar what has happened since the last report."""
-        report = marshal.dumps(self._reporter.take())
+        report = marshal.dumps(self._reporter.take_report())
         self._reports.append(report)
-        self._size += len(report)
-        while self._size > MAX_KEPT and len(self._reports) > 1:
-            self._size -= len(self._reports.popleft())
+        self._retained_bytes += len(report)
+        while self._retained_bytes > MAX_RETAINED_BYTES and len(self._reports) > 1:
+            self._retained_bytes -= len(self._reports.popleft())
         if self._connection is None:
             return
-        if self._connection.unsent <= MAX_UNSENT:
-            self._connection.tell("observed", report)
+        if self._connection.unsent_bytes <= MAX_UNSENT_BYTES:
+            self._connection.notify("observed", report)
         else:
             self._dropped += 1
 
-    def _heard(self, number: int) -> None:
+    def _on_report_acked(self, number: int) -> None:
         """The sidecar has read a report."""
-        self._unanswered, self._told = 0, number
+        self._unacked, self._last_acked = 0, number
         if self._dropped:
             lg.warn("the sidecar process did not keep up", dropped_reports=self._dropped)
             self._dropped = 0
 
     # The life of the process
 
-    def _begin(self) -> None:
-        if self._life is None and not self._stopped:
-            self._life = self._loop.create_task(self._live())
+    def _ensure_started(self) -> None:
+        if self._supervisor_task is None and not self._stopped:
+            self._supervisor_task = self._loop.create_task(self._supervise())
 
-    async def _live(self) -> None:
+    async def _supervise(self) -> None:
         """Run the sidecar, and start it again when it has ended, as long as it is needed."""
-        pause = 0.0
+        backoff = 0.0
         while True:
-            began = self._loop.time()
+            started_at = self._loop.time()
             try:
-                how = await self._run()
+                exit_reason = await self._run_until_exit()
             except Exception as error:
-                how = brief(error)
+                exit_reason = format_truncated_error(error)
             if self._stopped:
                 return
-            pause = 0.0 if self._loop.time() - began >= SOUND else min(2 * pause + 1, MAX_PAUSE)
-            lg.warn("the sidecar process has ended", reason=how, restart_after=pause)
-            await asyncio.sleep(pause)
-            if not (self._kept or self._waiting):
-                self._life = None
+            backoff = (
+                0.0
+                if self._loop.time() - started_at >= STABLE_UPTIME_SECONDS
+                else min(2 * backoff + 1, MAX_BACKOFF_SECONDS)
+            )
+            lg.warn("the sidecar process has ended", reason=exit_reason, restart_after=backoff)
+            await asyncio.sleep(backoff)
+            if not (self._keep_running or self._waiting):
+                self._supervisor_task = None
                 return
 
-    async def _run(self) -> str:
-        lost = asyncio.Event()
-        connection = ProcessConnection(self._loop, self._handlers, lambda: self._lose(lost))
-        self._running = await self.launch(connection)
-        self._unanswered = self._dropped = 0
-        connection.tell("begin", *self._first, self._told)
+    async def _run_until_exit(self) -> str:
+        disconnected = asyncio.Event()
+        connection = ProcessConnection(
+            self._loop, self._handlers, lambda: self._on_disconnected(disconnected)
+        )
+        self._process = await self.launch(connection)
+        self._unacked = self._dropped = 0
+        connection.notify("begin", *self._init_args, self._last_acked)
         for report in self._reports:
-            connection.tell("observed", report)
+            connection.notify("observed", report)
         self._connection = connection
         self._ready.set()
         try:
-            await lost.wait()
+            await disconnected.wait()
         finally:
             connection.close()
-            self._running.kill()
-        how = await self._running.ended()
-        self._on_end()
-        return how
+            self._process.kill()
+        exit_reason = await self._process.wait_for_exit()
+        self._on_exit()
+        return exit_reason
 
-    def _lose(self, lost: asyncio.Event) -> None:
+    def _on_disconnected(self, disconnected: asyncio.Event) -> None:
         self._connection = None
         self._ready.clear()
-        lost.set()
+        disconnected.set()
 
     async def stop(self) -> None:
-        """End the sidecar. Pending calls of `ask` fail."""
+        """End the sidecar. Pending calls of `call` fail."""
         self._stopped = True
         self._ready.set()
         if self._connection is not None:
             self._connection.close()
-        elif self._life is not None:
-            self._life.cancel()
-        if self._life is not None:
-            await asyncio.wait((self._life,))
+        elif self._supervisor_task is not None:
+            self._supervisor_task.cancel()
+        if self._supervisor_task is not None:
+            await asyncio.wait((self._supervisor_task,))

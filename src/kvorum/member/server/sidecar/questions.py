@@ -15,71 +15,71 @@ from typing import Any, Final
 
 from kvorum.common import errors, log
 from kvorum.common.config import ServerConfig
-from kvorum.common.process import resident_bytes
-from kvorum.common.telemetry import BackupMetrics, Telemetry
+from kvorum.common.process import read_resident_bytes
+from kvorum.common.telemetry import BackupMetrics, MemberMetrics
 from kvorum.common.types import LeaseID, MemberID
-from kvorum.member.ipc.connection import Function
-from kvorum.member.ipc.names import MAX_LABEL, MAX_PREFIX
-from kvorum.member.ipc.peers import reason
-from kvorum.member.peer.handshake import CLUSTER_ID
+from kvorum.member.ipc.connection import MessageHandler
+from kvorum.member.ipc.names import MAX_LABEL_CHARS, MAX_PREFIX_BYTES
+from kvorum.member.ipc.peers import describe_request_error
+from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.server.cluster.peer_hashes import PeerHashes
-from kvorum.member.server.consensus.awaited import RequestFailed, until_fresh
-from kvorum.member.server.parts import ServerParts
-from kvorum.member.server.repair.manifest import Fault
+from kvorum.member.server.cluster.peer_hashes import PeerHashClient
+from kvorum.member.server.consensus.awaited import RequestFailedError, wait_for_read_index
+from kvorum.member.server.parts import ServerComponents
+from kvorum.member.server.repair.manifest import StorageFault
 
-PIECE: Final = 1000
+WATCHES_PER_STEP: Final = 1000
 """Number of watches to count before other tasks get a turn."""
-MAX_COUNTED: Final = 100_000
+MAX_COUNTED_WATCHES: Final = 100_000
 """Maximum number of watches to count. If there are more, the result is extrapolated."""
-MAX_ROWS: Final = 5000
+MAX_WATCH_ROWS: Final = 5000
 """Maximum number of different watches to report. Further ones are reported without their keys."""
-MAX_REPLY: Final = 4 << 20
+MAX_RESPONSE_BYTES: Final = 4 << 20
 """Maximum size of another member's response in bytes."""
 
 
 @dataclass(eq=False, repr=False)
-class Questions:
-    """``clock`` returns the event loop's time, and ``unix_time`` seconds since 1970. ``open_there``
+class SidecarIpcHandlers:
+    """``clock`` returns the event loop's time, and ``unix_time`` seconds since 1970. ``open_in_sidecar``
     makes the sidecar open the member's database."""
 
-    parts: ServerParts
+    components: ServerComponents
     config: ServerConfig
     http: HttpClient
-    telemetry: Telemetry
+    telemetry: MemberMetrics
     clock: Callable[[], float]
     unix_time: Callable[[], float]
-    open_there: Callable[[], Awaitable[Any]]
+    open_in_sidecar: Callable[[], Awaitable[Any]]
 
     def __post_init__(self) -> None:
         self._metrics: BackupMetrics | None = None
 
-    def handlers(self) -> Mapping[str, Function]:
+    def get_handlers(self) -> Mapping[str, MessageHandler]:
         """Return the functions that the sidecar may call, by name."""
         return {
-            "status": self.status,
-            "commit": self.parts.state.backend.until_committed,
-            "compacted": lambda: int(self.parts.upkeep.compactions.deleted),
+            "status": self.get_status,
+            "commit": self.components.state.backend.wait_until_committed,
+            "compacted": lambda: int(self.components.maintenance.compactions.deleted_revision),
             "process": lambda: (os.getpid(), os.getppid(), sys.argv),
-            "fresh": self.fresh,
-            "open files": self.open_files,
-            "http": self.request,
-            "hashes": self.hashes,
-            "silences": self.parts.users.callers.silences,
-            "lease times": self.lease_times,
-            "watches": self.watches,
-            "log": _write_log,
-            "backup metrics": self.show_metrics,
+            "fresh": self.wait_until_up_to_date,
+            "open files": self.open_database_in_sidecar,
+            "http": self.send_peer_request,
+            "hashes": self.get_member_hashes,
+            "silences": self.components.authn.authenticator.get_user_idle_times,
+            "lease times": self.get_remaining_lease_times,
+            "watches": self.count_watches,
+            "log": _forward_log_line,
+            "backup metrics": self.set_backup_metrics,
         }
 
-    def forget_readers(self) -> None:
+    def clear_stale_readers(self) -> None:
         """Free the pages that the sidecar was reading when it ended."""
-        self.parts.state.backend.forget_dead_readers()
-        self.parts.state.backend.derived.forget_dead_readers()
+        self.components.state.backend.clear_stale_readers()
+        self.components.state.backend.index_file.clear_stale_readers()
 
-    def status(self) -> tuple[Any, ...]:
-        """Return a `kvorum.member.ipc.observed.Status`."""
-        state, consensus = self.parts.state, self.parts.consensus
+    def get_status(self) -> tuple[Any, ...]:
+        """Return a `kvorum.member.ipc.observed.ServerStatus`."""
+        state, consensus = self.components.state, self.components.consensus
         raft = consensus.raft
         return (
             int(raft.leader),
@@ -88,94 +88,104 @@ class Questions:
             int(raft.committed),
             int(consensus.applier.index),
             int(state.store.rev),
-            {int(id): int(one.match) for id, one in raft.progress().items() if one.match},
+            {
+                int(id): int(progress.match)
+                for id, progress in raft.progress().items()
+                if progress.match
+            },
             [(alarm.memberID, int(alarm.alarm)) for alarm in state.alarms.get()],
             state.backend.size(),
             state.backend.size_in_use(),
             state.quota.limit,
             int(state.store.compact_rev),
-            resident_bytes(),
+            read_resident_bytes(),
             # The first tick may have come right after the write began, so it does not count.
-            max(0, raft.log_waits - 1) * self.config.tick,
-            self.parts.peers.departures.encoded(),
-            raft.intake.last_entry,
-            {int(id): self._contact(id) for id in state.cluster.members},
-            self._integrity(),
+            max(0, raft.wal_wait_ticks - 1) * self.config.tick_seconds,
+            self.components.peers.exit_reports.encode_reports(),
+            raft.inbox.last_term_and_index,
+            {int(id): self._get_peer_connectivity(id) for id in state.cluster.members},
+            self._encode_integrity_status(),
         )
 
-    def _integrity(self) -> bytes:
+    def _encode_integrity_status(self) -> bytes:
         from kvorum.common.pb import insightpb  # a start does not need it
 
-        repair = self.parts.repair
-        facts = repair.manifest.facts
+        repair = self.components.repair
+        manifest_data = repair.manifest.data
         faults: dict[str, insightpb.Integrity.Fault.ValueType] = {
-            Fault.DAMAGED: insightpb.Integrity.DAMAGED_DATABASE,
-            Fault.SUSPECT: insightpb.Integrity.DAMAGED_DATABASE,
-            Fault.DIVERGED: insightpb.Integrity.DIVERGED,
-            Fault.LOG_LOST: insightpb.Integrity.LOST_LOG,
+            StorageFault.CORRUPT: insightpb.Integrity.DAMAGED_DATABASE,
+            StorageFault.SUSPECT: insightpb.Integrity.DAMAGED_DATABASE,
+            StorageFault.DIVERGED: insightpb.Integrity.DIVERGED,
+            StorageFault.LOG_LOST: insightpb.Integrity.LOST_LOG,
         }
         return insightpb.Integrity(
-            agreed=round(repair.agreed * 1000) or None,
-            scrubbed=round(facts.last_scrub * 1000) or None,
-            outliers=sorted(repair.outliers()),
-            disputed=repair.refusal is errors.Corrupt,
-            damaged=len(repair.records.damaged),
-            blocked=repair.refusal is errors.Repairing,
-            last_fault=faults.get(facts.last_fault, insightpb.Integrity.NONE),
-            last_repair=round(facts.last_repair * 1000) or None,
+            agreed=round(repair.last_agreed_at * 1000) or None,
+            scrubbed=round(manifest_data.last_scrub * 1000) or None,
+            outliers=sorted(repair.get_diverged_members()),
+            disputed=repair.rejection_error is errors.Corrupt,
+            damaged=len(repair.record_repairer.corrupt_revisions),
+            blocked=repair.rejection_error is errors.RepairInProgress,
+            last_fault=faults.get(manifest_data.last_fault, insightpb.Integrity.NONE),
+            last_repair=round(manifest_data.last_repair * 1000) or None,
         ).SerializeToString()
 
-    def _contact(self, member: MemberID) -> tuple[bool, float]:
-        raft = self.parts.consensus.raft
+    def _get_peer_connectivity(self, member: MemberID) -> tuple[bool, float]:
+        raft = self.components.consensus.raft
         connected = raft.transport.active_since(member) is not None
-        return connected, raft.intake.quiet(member) * self.config.tick
+        return connected, raft.inbox.ticks_since_contact(member) * self.config.tick_seconds
 
-    async def fresh(self) -> str:
+    async def wait_until_up_to_date(self) -> str:
         """Wait until this member is up to date. Return why that is impossible, if it is."""
         try:
-            await until_fresh(self.parts.consensus.reads)
-        except RequestFailed as error:
+            await wait_for_read_index(self.components.consensus.reads)
+        except RequestFailedError as error:
             return str(error)
         return ""
 
-    async def open_files(self) -> None:
+    async def open_database_in_sidecar(self) -> None:
         """Let the sidecar open the database. If the file were replaced at the same time, LMDB would
         not know of its reader."""
-        async with self.parts.state.backend.staying():
-            await self.open_there()
+        async with self.components.state.backend.prevent_file_replacement():
+            await self.open_in_sidecar()
 
-    async def request(
-        self, url: str, path: str, body: bytes, seconds: float
+    async def send_peer_request(
+        self, url: str, path: str, body: bytes, timeout_seconds: float
     ) -> tuple[int, bytes, str]:
         """Send an HTTP request to another member: a POST if it has a body. Return the status and
-        the body of its response. If there is none in so many ``seconds``, return the reason
+        the body of its response. If there is none in so many ``timeout_seconds``, return the reason
         instead."""
         method, headers = (
             "POST" if body else "GET",
-            {CLUSTER_ID: f"{self.parts.state.cluster.id:x}"},
+            {CLUSTER_ID_HEADER: f"{self.components.state.cluster.id:x}"},
         )
         try:
-            reply = await self.http.request(
-                method, url, path, headers=headers, body=body, timeout=seconds, max_body=MAX_REPLY
+            response = await self.http.request(
+                method,
+                url,
+                path,
+                headers=headers,
+                body=body,
+                timeout=timeout_seconds,
+                max_body=MAX_RESPONSE_BYTES,
             )
         except (OSError, ValueError) as error:
-            return 0, b"", reason(error, seconds)
-        return reply.status, reply.body, ""
+            return 0, b"", describe_request_error(error, timeout_seconds)
+        return response.status, response.body, ""
 
-    async def hashes(self, revision: int) -> list[tuple[int, int, int]]:
+    async def get_member_hashes(self, revision: int) -> list[tuple[int, int, int]]:
         """Return the hashes that the members have at a revision, this one's first: the hash, the
         compacted revision and the revision."""
-        own, _ = await self.parts.state.store.hash_kv(revision)
-        cluster, timeout = self.parts.state.cluster, self.config.request_timeout
-        others = await PeerHashes(cluster, self.http, timeout).ask(revision)
-        found = [own, *(other.hash for other in others if other.hash is not None)]
-        return [(one.hash, int(one.compact_rev), int(one.rev)) for one in found]
+        local_hash, _ = await self.components.state.store.hash_kv(revision)
+        cluster, timeout = self.components.state.cluster, self.config.request_timeout
+        others = await PeerHashClient(cluster, self.http, timeout).fetch_all(revision)
+        hashes = [local_hash, *(other.hash for other in others if other.hash is not None)]
+        return [(kv_hash.hash, int(kv_hash.compact_rev), int(kv_hash.rev)) for kv_hash in hashes]
 
-    def lease_times(self, ids: list[int]) -> list[tuple[float, bool] | None]:
+    def get_remaining_lease_times(self, ids: list[int]) -> list[tuple[float, bool] | None]:
         """Return for each lease how many seconds are left, and whether a client has renewed it.
         None means that this is unknown, because only the leader knows it."""
-        lessor, now = self.parts.state.lessor, self.clock()
-        leases = (lessor.peek(LeaseID(id)) for id in ids)
+        lessor, now = self.components.state.lessor, self.clock()
+        leases = (lessor.get_without_keys(LeaseID(id)) for id in ids)
         return [
             (lease.expiry - now, lease.renewed)
             if lessor.primary and lease is not None and isfinite(lease.expiry)
@@ -183,46 +193,48 @@ class Questions:
             for lease in leases
         ]
 
-    async def watches(self) -> tuple[int, int, list[tuple[tuple[str, str, bytes], int]]]:
+    async def count_watches(self) -> tuple[int, int, list[tuple[tuple[str, str, bytes], int]]]:
         """Return the number of open watches, how many of them were counted, and their numbers by
         user, address and key."""
-        hub = self.parts.state.hub
-        found: Counter[tuple[str, str, bytes]] = Counter()
-        total, seen, pause = hub.watcher_total, 0, PIECE
+        hub = self.components.state.hub
+        counts: Counter[tuple[str, str, bytes]] = Counter()
+        total, counted, yield_at = hub.watcher_total, 0, WATCHES_PER_STEP
         # Copies, here and below, because watches can start and end during a pause.
         for stream in list(hub.streams):
             # Locks and elections watch keys within the member, and not through a client's call.
             call = getattr(stream.sink, "call", None)
-            if call is None or seen >= MAX_COUNTED:
+            if call is None or counted >= MAX_COUNTED_WATCHES:
                 continue
-            user = call.principal.user[:MAX_LABEL]
-            address = call.peer.rpartition(":")[0].strip("[]")[:MAX_LABEL]
-            for watcher in list(islice(stream.watchers.values(), MAX_COUNTED - seen)):
-                key = watcher.key[: MAX_PREFIX + 1] if len(found) < MAX_ROWS else b""
-                found[user, address, key] += 1
-                seen += 1
-                if seen >= pause:
-                    pause = seen + PIECE
+            user = call.principal.user[:MAX_LABEL_CHARS]
+            address = call.peer.rpartition(":")[0].strip("[]")[:MAX_LABEL_CHARS]
+            for watcher in list(islice(stream.watchers.values(), MAX_COUNTED_WATCHES - counted)):
+                key = watcher.key[: MAX_PREFIX_BYTES + 1] if len(counts) < MAX_WATCH_ROWS else b""
+                counts[user, address, key] += 1
+                counted += 1
+                if counted >= yield_at:
+                    yield_at = counted + WATCHES_PER_STEP
                     await asyncio.sleep(0)
-        return total, seen, list(found.items())
+        return total, counted, list(counts.items())
 
-    def show_metrics(self, waiting: dict[str, float], times: dict[str, float]) -> None:
+    def set_backup_metrics(self, pending: dict[str, float], times: dict[str, float]) -> None:
         """Set the metrics of this member's backups. ``times`` are Unix times, so that the ages grow
         even if the sidecar has failed."""
         if self._metrics is None:
             self._metrics = BackupMetrics(self.telemetry.registry)
-        self._metrics.waiting.follow(lambda: {(kind,): size for kind, size in waiting.items()})
-        self._metrics.ages.follow(
-            lambda: {(of,): max(0.0, self.unix_time() - time) for of, time in times.items()}
+        self._metrics.pending_bytes.set_function(
+            lambda: {(kind,): size for kind, size in pending.items()}
+        )
+        self._metrics.ages.set_function(
+            lambda: {(label,): max(0.0, self.unix_time() - time) for label, time in times.items()}
         )
 
 
-def _write_log(line: bytes) -> None:
+def _forward_log_line(line: bytes) -> None:
     """Write a line of the sidecar to the member's log."""
     fields = json.loads(line)
     level, _, caller, msg = (fields.pop(name) for name in ("level", "ts", "caller", "msg"))
-    shared = log.shared()
+    shared = log.get_log_core()
     if shared.level <= log.LEVELS[level]:
-        # The names have been converted already: see `kvorum.common.log.field_name`.
-        named = {name.replace("_", "__"): value for name, value in fields.items()}
-        shared.write(log.LEVELS[level], caller, msg, named)
+        # The names have been converted already: see `kvorum.common.log.to_log_field_name`.
+        escaped = {name.replace("_", "__"): value for name, value in fields.items()}
+        shared.write(log.LEVELS[level], caller, msg, escaped)

@@ -10,169 +10,184 @@ from operator import itemgetter
 from typing import Any, Final
 
 from kvorum.common.errors import EtcdError
-from kvorum.common.telemetry import Telemetry
-from kvorum.member.ipc.names import MAX_LABEL, MAX_PREFIX
+from kvorum.common.telemetry import MemberMetrics
+from kvorum.member.ipc.names import MAX_LABEL_CHARS, MAX_PREFIX_BYTES
 from kvorum.member.ipc.observed import (
-    DONE,
-    EMPTY,
     LEADER_CHANGED,
-    MANY_CHANGED,
+    MANY_KEYS_CHANGED,
     MEMBER_CHANGED,
-    MENDED,
-    REFUSED,
+    OUTCOME_EMPTY,
+    OUTCOME_OK,
+    OUTCOME_REJECTED,
+    RECORD_REPAIRED,
 )
-from kvorum.member.mvcc.revision import before, is_tombstone
-from kvorum.member.server.consensus.applied import Applied
-from kvorum.member.server.consensus.proposer import Outcome, OverQuota, Proposal
-from kvorum.member.server.parts import ServerParts
+from kvorum.member.mvcc.revision import is_tombstone, rev_lower_bound
+from kvorum.member.server.consensus.applied import AppliedBatch
+from kvorum.member.server.consensus.proposer import OverQuotaOutcome, Proposal, ProposalOutcome
+from kvorum.member.server.parts import ServerComponents
 from kvorum.member.server.sidecar.calls import CallSampler
-from kvorum.member.server.sidecar.writes import WriteRecorder
+from kvorum.member.server.sidecar.writes import RevisionAuthorRecorder
 
-MOST: Final = 10_000
+MAX_REPORT_ITEMS: Final = 10_000
 """Maximum number of news, leases and syncs in a report. Further ones are dropped."""
-MAX_ENTRY: Final = 64 * 1024
+MAX_ENTRY_BYTES: Final = 64 * 1024
 """The content of larger entries is left out."""
-MANY_KEYS: Final = 10
+BULK_CHANGE_MIN_KEYS: Final = 10
 """A request that changes at least this many keys is reported."""
-LOOKED_AT: Final = 1000
+MAX_EXAMINED_CHANGES: Final = 1000
 """Maximum number of changes to examine in a request, to find what they have in common."""
 
-_ON_KEYS: Final = ("put", "delete_range", "txn", "range")
-_ON_LEASES: Final = ("lease_grant", "lease_revoke", "lease_checkpoint")
-_QUESTIONS: Final = ("_get", "_list", "_status")
+_KV_KINDS: Final = ("put", "delete_range", "txn", "range")
+_LEASE_KINDS: Final = ("lease_grant", "lease_revoke", "lease_checkpoint")
+_READ_ONLY_SUFFIXES: Final = ("_get", "_list", "_status")
 """Suffixes of the requests about users that only read. etcd members send them through the log."""
 
 
-class Reporter:
-    """Collects everything until `take` is called. A subscriber of applied batches."""
+class ActivityReporter:
+    """Collects everything until `take_report` is called. A subscriber of applied batches."""
 
     def __init__(
-        self, parts: ServerParts, telemetry: Telemetry, unix_time: Callable[[], float]
+        self, components: ServerComponents, telemetry: MemberMetrics, unix_time: Callable[[], float]
     ) -> None:
-        raft, leadership = parts.consensus.raft, parts.cluster_work.leadership
+        raft, leadership = components.consensus.raft, components.coordinator.leadership
         self._raft = raft
-        self._cluster = parts.state.cluster
-        self._store = parts.state.store
-        self._lessor = parts.state.lessor
-        self._started = telemetry.grpc.started
+        self._cluster = components.state.cluster
+        self._store = components.state.store
+        self._lessor = components.state.lessor
+        self._started_calls = telemetry.grpc.started
         self._unix_time = unix_time
-        self.calls = CallSampler(parts.upkeep.steps)
-        parts.upkeep.late.tell = self.calls.late
-        self.writes = WriteRecorder(
-            lambda: (parts.consensus.applier.index, parts.state.store.rev),
+        self.calls = CallSampler(components.maintenance.slow_steps)
+        components.maintenance.slow_requests.on_slow_request = self.calls.record_slow_request
+        self.writes = RevisionAuthorRecorder(
+            lambda: (components.consensus.applier.index, components.state.store.rev),
             # A member that was paused or cut off receives new entries late, too.
-            is_new=lambda index: index > raft.late and leadership.is_steady,
+            is_timely=lambda index: index > raft.last_catch_up_index and leadership.is_stable,
             unix_time=unix_time,
         )
-        self._number = 0
+        self._sequence = 0
         self._revision = self._store.rev
         self._members_changed = True
-        self._begin()
+        self._reset_report()
 
-    def _begin(self) -> None:
+    def _reset_report(self) -> None:
         self._is_complete = True
-        self._news: list[tuple[Any, ...]] = []
+        self._events: list[tuple[Any, ...]] = []
         self._leases: list[tuple[int, int, int, str]] = []
         self._syncs: list[float] = []
 
-    def take(self) -> tuple[Any, ...]:
-        """Return an `Observed` with everything since the last call."""
-        self._number += 1
-        others, transport = self._cluster.others(), self._raft.transport
+    def take_report(self) -> tuple[Any, ...]:
+        """Return an `ActivityReport` with everything since the last call."""
+        self._sequence += 1
+        others, transport = self._cluster.remote_members(), self._raft.transport
         # There is no source until the member accepts clients.
-        source = self._started.source
+        source = self._started_calls.source
         report = (
-            self._number,
+            self._sequence,
             self._unix_time(),
             self._is_complete,
             int(self._store.rev),
-            self.writes.take(),
-            *self.calls.take(),
-            self._news,
+            self.writes.drain_segments(),
+            *self.calls.drain_samples(),
+            self._events,
             self._leases,
             self._syncs,
             sum(source().values()) if source else 0.0,
             time.process_time(),
             self._store.operations.put_bytes,
-            [one.id for one in others if transport.active_since(one.id) is not None],
-            list(map(tuple, self._cluster.sorted())) if self._members_changed else None,
+            [member.id for member in others if transport.active_since(member.id) is not None],
+            list(map(tuple, self._cluster.sorted_members())) if self._members_changed else None,
         )
         self._members_changed = False
-        self._begin()
+        self._reset_report()
         return report
 
     # Subscriptions
 
-    def synced(self, seconds: float) -> None:
+    def record_wal_sync(self, seconds: float) -> None:
         """Record the duration of a sync of the log."""
-        if len(self._syncs) < MOST:
+        if len(self._syncs) < MAX_REPORT_ITEMS:
             self._syncs.append(seconds)
 
-    def mended(self, revision: int, member: str) -> None:
+    def on_record_repaired(self, revision: int, member: str) -> None:
         """Report that a damaged record was replaced with a copy from another member."""
-        self._note(MENDED, (revision, member))
+        self._record_event(RECORD_REPAIRED, (revision, member))
 
-    def leader_changed(self) -> None:
+    def on_leader_changed(self) -> None:
         raft = self._raft
-        was_asked = raft.is_leader and raft.was_asked_to_lead
-        self._note(LEADER_CHANGED, (raft.leader, raft.term, raft.is_leader, was_asked))
+        was_transferred = raft.is_leader and raft.is_transfer_campaign
+        self._record_event(
+            LEADER_CHANGED, (raft.leader, raft.term, raft.is_leader, was_transferred)
+        )
 
-    def applied(self, batch: Applied) -> None:
+    def on_applied(self, batch: AppliedBatch) -> None:
         # Each revision has at least one change. A request can therefore only have changed many keys
         # if there are many more changes than revisions. Most batches need no further work.
         revisions, self._revision = batch.revision - self._revision, batch.revision
-        if len(batch.changes) - revisions >= MANY_KEYS - 1:
-            self._note_many(batch)
-        if batch.news:
-            for change in batch.members:
+        if len(batch.changes) - revisions >= BULK_CHANGE_MIN_KEYS - 1:
+            self._record_bulk_changes(batch)
+        if batch.has_non_kv_changes:
+            for change in batch.member_changes:
                 # The initial members of a new cluster are not news.
                 if self._cluster.version or change.kind != "add":
                     content = (change.kind, int(change.member), list(change.urls))
-                    self._note(MEMBER_CHANGED, content)
+                    self._record_event(MEMBER_CHANGED, content)
             for request in batch.requests:
-                if request.kind in _ON_LEASES:
-                    self._note_lease(request)
-                elif request.kind not in _ON_KEYS and not request.kind.endswith(_QUESTIONS):
-                    data = request.data if len(request.data) <= MAX_ENTRY else b""
-                    self._note(request.kind, data, request)
+                if request.kind in _LEASE_KINDS:
+                    self._record_lease_change(request)
+                elif request.kind not in _KV_KINDS and not request.kind.endswith(
+                    _READ_ONLY_SUFFIXES
+                ):
+                    data = request.data if len(request.data) <= MAX_ENTRY_BYTES else b""
+                    self._record_event(request.kind, data, request)
             self._members_changed = True
 
-    def restore(self) -> None:
+    def reload_state(self) -> None:
         """The leader's snapshot may have other members, leases and users."""
         self._revision = self._store.rev
         self._members_changed = True
         self._is_complete = False
 
-    def _note(self, kind: str, content: Any, request: Proposal | None = None) -> None:
-        if len(self._news) >= MOST:
+    def _record_event(self, kind: str, content: Any, request: Proposal | None = None) -> None:
+        if len(self._events) >= MAX_REPORT_ITEMS:
             self._is_complete = False
             return
-        about: tuple[Any, ...] = ()
+        request_info: tuple[Any, ...] = ()
         if request is not None:
-            about = _user(request), int(request.revision), _outcome(request.outcome)
-        self._news.append((self._unix_time(), kind, content, *about))
+            request_info = (
+                _get_user_name(request),
+                int(request.revision),
+                _encode_outcome(request.outcome),
+            )
+        self._events.append((self._unix_time(), kind, content, *request_info))
 
-    def _note_many(self, batch: Applied) -> None:
+    def _record_bulk_changes(self, batch: AppliedBatch) -> None:
         """Report the requests of a batch that changed many keys."""
         changes, start = batch.changes, 0
         for request in batch.requests:
-            end = bisect_left(changes, before(request.revision + 1), start, key=itemgetter(0))
-            if end - start >= MANY_KEYS:
+            end = bisect_left(
+                changes, rev_lower_bound(request.revision + 1), start, key=itemgetter(0)
+            )
+            if end - start >= BULK_CHANGE_MIN_KEYS:
                 # A range is deleted in key order, so the last change has the key that is furthest
                 # from the first.
-                some = [*changes[start : min(end, start + LOOKED_AT)], changes[end - 1]]
-                deleted = sum(is_tombstone(change[0]) for change in some)
+                sample = [
+                    *changes[start : min(end, start + MAX_EXAMINED_CHANGES)],
+                    changes[end - 1],
+                ]
+                deleted = sum(is_tombstone(change[0]) for change in sample)
                 # Comparing whole keys could take long. Their prefixes are in the same order.
-                keys = [change[1][:MAX_PREFIX] for change in some]
-                content = (end - start, deleted, len(some), min(keys), max(keys))
-                self._note(MANY_CHANGED, content, request)
+                keys = [change[1][:MAX_PREFIX_BYTES] for change in sample]
+                content = (end - start, deleted, len(sample), min(keys), max(keys))
+                self._record_event(MANY_KEYS_CHANGED, content, request)
             start = end
 
-    def _note_lease(self, request: Proposal) -> None:
+    def _record_lease_change(self, request: Proposal) -> None:
         # As in etcd, a lease is granted even over quota, although the client gets an error.
-        if request.kind == "lease_checkpoint" or not isinstance(request.outcome, bytes | OverQuota):
+        if request.kind == "lease_checkpoint" or not isinstance(
+            request.outcome, bytes | OverQuotaOutcome
+        ):
             return
-        if len(self._leases) >= MOST:
+        if len(self._leases) >= MAX_REPORT_ITEMS:
             self._is_complete = False
             return
         id, ttl = request.request.ID, 0
@@ -180,14 +195,14 @@ class Reporter:
             # The lease may have ended in the same batch.
             lease = self._lessor.get(id)
             ttl = request.request.TTL if lease is None else lease.ttl
-        self._leases.append((int(request.revision), id, ttl, _user(request)))
+        self._leases.append((int(request.revision), id, ttl, _get_user_name(request)))
 
 
-def _user(request: Proposal) -> str:
-    return request.caller.principal.user[:MAX_LABEL]
+def _get_user_name(request: Proposal) -> str:
+    return request.caller.principal.user[:MAX_LABEL_CHARS]
 
 
-def _outcome(outcome: Outcome) -> int:
+def _encode_outcome(outcome: ProposalOutcome) -> int:
     if isinstance(outcome, type) and issubclass(outcome, EtcdError):
-        return REFUSED
-    return DONE if outcome else EMPTY
+        return OUTCOME_REJECTED
+    return OUTCOME_OK if outcome else OUTCOME_EMPTY

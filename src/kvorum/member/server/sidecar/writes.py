@@ -11,100 +11,112 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvorum.common.types import Index, Principal, Revision
-from kvorum.member.ipc.names import MAX_LABEL
-from kvorum.member.server.consensus.applied import Applied
+from kvorum.member.ipc.names import MAX_LABEL_CHARS
+from kvorum.member.server.consensus.applied import AppliedBatch
 
-MOST: Final = 60_000
-"""Maximum number of writers, and of revisions, in one `ReportedWrites`. Numbers of writers have 16
+MAX_SEGMENT_ITEMS: Final = 60_000
+"""Maximum number of writers, and of revisions, in one `RevisionAuthorBatch`. Numbers of writers have 16
 bits."""
-_UNKNOWN: Final = 0
-_REVOKE: Final = "lease_revoke"
+_UNKNOWN_WRITER: Final = 0
+_LEASE_REVOKE: Final = "lease_revoke"
 
 
-class WriteRecorder:
-    """A subscriber of applied batches. ``reached`` returns the last applied entry and the newest
-    revision. ``is_new`` returns whether this member received an entry without delay. ``unix_time``
+class RevisionAuthorRecorder:
+    """A subscriber of applied batches. ``get_position`` returns the last applied entry and the newest
+    revision. ``is_timely`` returns whether this member received an entry without delay. ``unix_time``
     returns seconds since 1970."""
 
     def __init__(
         self,
-        reached: Callable[[], tuple[Index, Revision]],
-        is_new: Callable[[Index], bool],
+        get_position: Callable[[], tuple[Index, Revision]],
+        is_timely: Callable[[Index], bool],
         unix_time: Callable[[], float],
     ) -> None:
-        self._reached = reached
-        self._is_new = is_new
+        self._get_position = get_position
+        self._is_timely = is_timely
         self._unix_time = unix_time
-        self._index, newest = reached()
-        self._newest = int(newest)
-        self._time = 0
-        self._pieces: list[tuple[Any, ...]] = []
-        self._begin(is_new=False)
+        self._index, last_revision = get_position()
+        self._last_revision = int(last_revision)
+        self._started_at_ms = 0
+        self._segments: list[tuple[Any, ...]] = []
+        self._start_segment(is_timely=False)
 
-    def _begin(self, *, is_new: bool) -> None:
-        self._first = self._newest + 1
-        self._new = is_new
-        self._numbers: list[int] = []
+    def _start_segment(self, *, is_timely: bool) -> None:
+        self._first_revision = self._last_revision + 1
+        self._segment_is_timely = is_timely
+        self._writer_ids: list[int] = []
         self._writers = [("", "")]  # that of _UNKNOWN
-        self._users: dict[str, dict[str, int]] = {}
+        self._ids_by_user: dict[str, dict[str, int]] = {}
         """The numbers by user, then by address including the port."""
 
-    def take(self) -> list[tuple[Any, ...]]:
-        """Return a `kvorum.member.ipc.observed.ReportedWrites` for each period since the last
+    def drain_segments(self) -> list[tuple[Any, ...]]:
+        """Return a `kvorum.member.ipc.observed.RevisionAuthorBatch` for each period since the last
         call."""
-        self._end(is_new=self._new)
-        pieces, self._pieces = self._pieces, []
-        return pieces
+        self._finish_segment(is_timely=self._segment_is_timely)
+        segments, self._segments = self._segments, []
+        return segments
 
-    def _end(self, *, is_new: bool) -> None:
-        if self._numbers:
-            numbers = array("H", self._numbers).tobytes()
-            self._pieces.append((self._first, self._time, self._new, numbers, self._writers))
-        self._begin(is_new=is_new)
+    def _finish_segment(self, *, is_timely: bool) -> None:
+        if self._writer_ids:
+            writer_ids = array("H", self._writer_ids).tobytes()
+            self._segments.append(
+                (
+                    self._first_revision,
+                    self._started_at_ms,
+                    self._segment_is_timely,
+                    writer_ids,
+                    self._writers,
+                )
+            )
+        self._start_segment(is_timely=is_timely)
 
-    def applied(self, batch: Applied) -> None:
-        first, self._index = Index(self._index + 1), batch.index
-        newest = self._newest
-        if batch.revision == newest:
+    def on_applied(self, batch: AppliedBatch) -> None:
+        first_index, self._index = Index(self._index + 1), batch.index
+        last_revision = self._last_revision
+        if batch.revision == last_revision:
             return  # nothing was written
         # If the first entry of a batch was not late, none was.
-        is_new = self._is_new(first)
-        if is_new is not self._new or len(self._numbers) > MOST or len(self._writers) > MOST // 2:
-            self._end(is_new=is_new)
-        if not self._numbers:
-            self._time = int(self._unix_time() * 1000)
+        is_timely = self._is_timely(first_index)
+        if (
+            is_timely is not self._segment_is_timely
+            or len(self._writer_ids) > MAX_SEGMENT_ITEMS
+            or len(self._writers) > MAX_SEGMENT_ITEMS // 2
+        ):
+            self._finish_segment(is_timely=is_timely)
+        if not self._writer_ids:
+            self._started_at_ms = int(self._unix_time() * 1000)
         # Most writes are from a few users, so usually only the address is looked up.
-        asking: Principal | None = None
+        last_principal: Principal | None = None
         user = ""
-        known: dict[str, int] = {}
+        ids_by_peer: dict[str, int] = {}
         for request in batch.requests:
             revision = int(request.revision)
-            if revision == newest:
+            if revision == last_revision:
                 continue
-            newest = revision
+            last_revision = revision
             caller = request.caller
             principal = caller.principal
-            if principal is not asking:
-                asking = principal
-                user = principal.user[:MAX_LABEL]
-                known = self._users.setdefault(user, {})
+            if principal is not last_principal:
+                last_principal = principal
+                user = principal.user[:MAX_LABEL_CHARS]
+                ids_by_peer = self._ids_by_user.setdefault(user, {})
             peer = getattr(caller, "peer", "")
-            number = known.get(peer) or self._add(user, peer)
+            writer_id = ids_by_peer.get(peer) or self._add_writer(user, peer)
             # Most leases are revoked by the leader when they expire, as the user root.
-            if not peer and request.kind == _REVOKE:
-                number = _UNKNOWN
-            self._numbers.append(number)
-        self._newest = newest
+            if not peer and request.kind == _LEASE_REVOKE:
+                writer_id = _UNKNOWN_WRITER
+            self._writer_ids.append(writer_id)
+        self._last_revision = last_revision
 
-    def restore(self) -> None:
+    def reload_state(self) -> None:
         """Leave out the revisions up to the current one, because entries were skipped."""
-        self._end(is_new=False)
-        self._index, newest = self._reached()
-        self._newest = int(newest)
-        self._begin(is_new=False)
+        self._finish_segment(is_timely=False)
+        self._index, last_revision = self._get_position()
+        self._last_revision = int(last_revision)
+        self._start_segment(is_timely=False)
 
-    def _add(self, user: str, peer: str) -> int:
+    def _add_writer(self, user: str, peer: str) -> int:
         # A batch can have as many requests as there are numbers, but not from as many addresses.
-        self._writers.append((user, peer.rpartition(":")[0].strip("[]")[:MAX_LABEL]))
-        number = self._users[user][peer] = len(self._writers) - 1
-        return number
+        self._writers.append((user, peer.rpartition(":")[0].strip("[]")[:MAX_LABEL_CHARS]))
+        writer_id = self._ids_by_user[user][peer] = len(self._writers) - 1
+        return writer_id

@@ -17,23 +17,23 @@ from typing import IO, Any, Final, NamedTuple, TypeVar
 from kvorum.common.log import get_logger
 from kvorum.common.types import Index, Term
 from kvorum.member.backend import Backend
-from kvorum.member.backend.image import AVAILABLE
+from kvorum.member.backend.image import RAW_COPY_SUPPORTED
 from kvorum.member.peer.interface import OutgoingSnapshot
 from kvorum.member.raft.types import Message
-from kvorum.member.server.apply.meta import read_applied
+from kvorum.member.server.apply.meta import read_consistent_index
 from kvorum.member.server.snapshots.dbsources import (
-    PIECE,
-    DatabaseSource,
-    ImageSource,
-    open_image,
-    open_source,
+    CHUNK_BYTES,
+    DatabaseChunkSource,
+    LmdbImageSource,
+    open_bolt_source,
+    open_image_source,
 )
-from kvorum.member.snap.aside import Small
+from kvorum.member.snap.aside import BucketContents
 
-PATIENCE: Final = 30.0
+MIN_VIEW_TIMEOUT_SECONDS: Final = 30.0
 """Minimum time in seconds that the view may stay open, even for a small database."""
-EXPECTED_SPEED: Final = 32 << 20
-"""Bytes per second. The view may stay open as long as a reader of this speed needs, plus `PATIENCE`
+EXPECTED_BYTES_PER_SECOND: Final = 32 << 20
+"""Bytes per second. The view may stay open as long as a reader of this speed needs, plus `MIN_VIEW_TIMEOUT_SECONDS`
 seconds."""
 
 T = TypeVar("T")
@@ -41,11 +41,11 @@ T = TypeVar("T")
 lg = get_logger()
 
 
-class SmallBuckets:
+class MetadataBucketReader:
     """The few small buckets of a snapshot, which contain its index, the members and the cluster
     version. It has the methods for reading a backend."""
 
-    def __init__(self, content: Small) -> None:
+    def __init__(self, content: BucketContents) -> None:
         self._content = content
 
     def get(self, bucket: str, key: bytes) -> bytes | None:
@@ -64,27 +64,27 @@ class SmallBuckets:
         raise NotImplementedError("a snapshot cannot be written to")
 
 
-class OpenDatabase(NamedTuple):
+class DatabaseStream(NamedTuple):
     """The state at one moment, as a file that is read in pieces. It is a bbolt file, or a Kvorum
     LMDB file if ``image`` is set.
 
     ``size`` is the size of the file in bytes. ``index`` and ``term`` are those of the last entry
-    whose result it contains. ``small`` contains its small buckets. ``chunks`` returns the pieces,
+    whose result it contains. ``metadata`` contains its small buckets. ``chunks`` returns the pieces,
     and can be read only once.
     """
 
     size: int
     index: Index  # type: ignore[assignment]  # hides tuple.index, which is not used
     term: Term
-    small: SmallBuckets
+    metadata: MetadataBucketReader
     chunks: AsyncIterator[bytes]
     image: bool = False
 
 
 @asynccontextmanager
-async def open_database(
-    backend: Backend, *, patience: float = PATIENCE, image: bool = False
-) -> AsyncIterator[OpenDatabase]:
+async def open_database_stream(
+    backend: Backend, *, min_view_timeout: float = MIN_VIEW_TIMEOUT_SECONDS, image: bool = False
+) -> AsyncIterator[DatabaseStream]:
     """Open everything applied so far as a bbolt file. With ``image``, open it as a Kvorum LMDB
     file, unless that consists mostly of free pages.
 
@@ -98,121 +98,125 @@ async def open_database(
             temporary file.
     """
     loop = asyncio.get_running_loop()
-    started = loop.time()
-    as_it_is = await open_image(backend) if image else None
-    source = as_it_is or await open_source(backend)
+    started_at = loop.time()
+    image_source = await open_image_source(backend) if image else None
+    source = image_source or await open_bolt_source(backend)
     try:
-        async with _reading(backend, source, patience) as chunks:
-            small = SmallBuckets(source.small)
-            index, term = read_applied(small)
-            whole = as_it_is is not None
-            yield OpenDatabase(source.size, index, term, small, chunks, whole)
+        async with _open_chunk_stream(backend, source, min_view_timeout) as chunks:
+            metadata = MetadataBucketReader(source.metadata)
+            index, term = read_consistent_index(metadata)
+            is_image = image_source is not None
+            yield DatabaseStream(source.size, index, term, metadata, chunks, is_image)
     finally:
-        backend.observe("snapshot", loop.time() - started)
+        backend.observe_duration("snapshot", loop.time() - started_at)
 
 
 @asynccontextmanager
-async def open_index(backend: Backend, message: Message) -> AsyncIterator[OutgoingSnapshot | None]:
+async def open_index_stream(
+    backend: Backend, message: Message
+) -> AsyncIterator[OutgoingSnapshot | None]:
     """Open the file with the key index for the receiver of the MsgSnap ``message``. Return None if
-    there is no such file yet. Raises BackendError, and the errors of `open_database`."""
-    image = await backend.derived.image() if AVAILABLE else None
+    there is no such file yet. Raises BackendError, and the errors of `open_database_stream`."""
+    image = await backend.index_file.open_raw_copy() if RAW_COPY_SUPPORTED else None
     if image is None:
         yield None
         return
-    async with _reading(backend, ImageSource(backend, image, {}), PATIENCE) as chunks:
+    async with _open_chunk_stream(
+        backend, LmdbImageSource(backend, image, {}), MIN_VIEW_TIMEOUT_SECONDS
+    ) as chunks:
         lg.info("sending the key index", to=f"{message.to:x}", bytes=image.size)
-        yield OutgoingSnapshot(message, image.size, chunks, image=True)
+        yield OutgoingSnapshot(message, image.size, chunks, raw=True)
 
 
 @asynccontextmanager
-async def _reading(
-    backend: Backend, source: DatabaseSource, patience: float
+async def _open_chunk_stream(
+    backend: Backend, source: DatabaseChunkSource, min_view_timeout: float
 ) -> AsyncIterator[AsyncIterator[bytes]]:
     """Return the pieces of a source, which is closed at the end."""
-    stream = _Stream(backend, source)
-    allowed = patience + source.size / EXPECTED_SPEED
-    timer = asyncio.get_running_loop().call_later(allowed, stream.detach)
+    stream = _SpillingChunkStream(backend, source)
+    view_timeout = min_view_timeout + source.size / EXPECTED_BYTES_PER_SECOND
+    timer = asyncio.get_running_loop().call_later(view_timeout, stream.start_spill_to_file)
     try:
-        yield stream.chunks()
+        yield stream.iter_chunks()
     finally:
         timer.cancel()
         await stream.close()
 
 
-class _Stream:
-    """Returns the pieces of ``source``. After `detach`, they come from a temporary file with the
+class _SpillingChunkStream:
+    """Returns the pieces of ``source``. After `start_spill_to_file`, they come from a temporary file with the
     rest. While the reader handles one piece, the next one is created."""
 
-    def __init__(self, backend: Backend, source: DatabaseSource) -> None:
+    def __init__(self, backend: Backend, source: DatabaseChunkSource) -> None:
         self._backend = backend
         self._source = source
         self._loop = asyncio.get_running_loop()
-        self._busy = asyncio.Lock()  # held while a piece is created, or the rest is copied
-        self._rest: IO[bytes] | None = None  # the temporary file
+        self._lock = asyncio.Lock()  # held while a piece is created, or the rest is copied
+        self._spill_file: IO[bytes] | None = None  # the temporary file
         self._failure: BaseException | None = None  # why the rest could not be copied
         self._tasks: set[asyncio.Task[Any]] = set()
 
-    async def chunks(self) -> AsyncIterator[bytes]:
-        given = 0
-        piece = await self._task(self._next())
-        while piece:
+    async def iter_chunks(self) -> AsyncIterator[bytes]:
+        sent_bytes = 0
+        chunk = await self._spawn_task(self._read_chunk())
+        while chunk:
             # This comes before the yield, so that the next piece is created while this one is being
             # sent.
-            ahead = self._task(self._next())
-            given += len(piece)
-            yield piece
-            piece = await ahead
+            prefetch = self._spawn_task(self._read_chunk())
+            sent_bytes += len(chunk)
+            yield chunk
+            chunk = await prefetch
         # The receiver was told the size at the start. A shorter file would be a damaged database.
-        assert given == self._source.size, (given, self._source.size)
+        assert sent_bytes == self._source.size, (sent_bytes, self._source.size)
 
-    async def _next(self) -> bytes:
-        async with self._busy:
+    async def _read_chunk(self) -> bytes:
+        async with self._lock:
             if self._failure is not None:
                 raise self._failure
-            rest = self._rest
-            if rest is not None:
-                return await self._backend.in_thread(lambda: rest.read(PIECE))
-            return await self._source.next()
+            spill_file = self._spill_file
+            if spill_file is not None:
+                return await self._backend.run_in_thread(lambda: spill_file.read(CHUNK_BYTES))
+            return await self._source.read_chunk()
 
-    def detach(self) -> None:
+    def start_spill_to_file(self) -> None:
         """Copy the rest to a temporary file and close the view, because the reader is too slow."""
-        self._task(self._detach())
+        self._spawn_task(self._spill_to_file())
 
-    async def _detach(self) -> None:
-        async with self._busy:
+    async def _spill_to_file(self) -> None:
+        async with self._lock:
             lg.warn(
                 "the reader of a database snapshot is slow; writing the rest to a temporary file,"
                 " so that the database can reuse old pages",
                 total_bytes=self._source.size,
             )
             try:
-                self._rest = await self._write_rest()
+                self._spill_file = await self._write_spill_file()
             except Exception as error:
                 # There is not enough space for the rest. The reader gets the error when it requests
                 # the next piece.
                 self._failure = error
             await self._source.close()
 
-    async def _write_rest(self) -> IO[bytes]:
+    async def _write_spill_file(self) -> IO[bytes]:
         from tempfile import TemporaryFile  # rarely needed, and slow to load
 
-        rest = TemporaryFile(dir=self._backend.path.parent, prefix="tmp-")  # noqa: SIM115
+        spill_file = TemporaryFile(dir=self._backend.path.parent, prefix="tmp-")  # noqa: SIM115
         try:
-            while piece := await self._source.next():
-                await self._backend.in_thread(lambda piece=piece: rest.write(piece))  # type: ignore[misc]
-            rest.seek(0)
+            while chunk := await self._source.read_chunk():
+                await self._backend.run_in_thread(lambda chunk=chunk: spill_file.write(chunk))  # type: ignore[misc]
+            spill_file.seek(0)
         except BaseException:
-            rest.close()
+            spill_file.close()
             raise
-        return rest
+        return spill_file
 
-    def _task(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        task = self._loop.create_task(work)
+    def _spawn_task(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        task = self._loop.create_task(coroutine)
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
         return task
 
-    def _ended(self, task: asyncio.Task[Any]) -> None:
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled():
             # If the reader has stopped, nothing awaits the last piece, and Python would warn about
@@ -222,7 +226,7 @@ class _Stream:
     async def close(self) -> None:
         for task in self._tasks:
             task.cancel()
-        if self._rest is not None:
+        if self._spill_file is not None:
             # This deletes the file, which takes a while if it is large.
-            await asyncio.to_thread(self._rest.close)
+            await asyncio.to_thread(self._spill_file.close)
         await self._source.close()

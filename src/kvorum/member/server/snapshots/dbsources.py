@@ -11,42 +11,42 @@ import asyncio
 from threading import Lock
 from typing import Any, Final, Protocol
 
-from kvorum.common.helpers import Helper
+from kvorum.common.helpers import WorkerProcess
 from kvorum.common.log import get_logger
-from kvorum.common.process import has_interpreter
-from kvorum.member.backend import Backend, BackendError, ReadView, ViewLostError
-from kvorum.member.backend.image import AVAILABLE, Image
+from kvorum.common.process import can_spawn_python
+from kvorum.member.backend import Backend, BackendError, ReadView, ViewClosedError
+from kvorum.member.backend.image import RAW_COPY_SUPPORTED, RawFileCopy
 from kvorum.member.snap import aside
-from kvorum.member.snap.aside import Small, decode_head, small_buckets
-from kvorum.member.snap.bolt_export import BoltExport
+from kvorum.member.snap.aside import BucketContents, decode_export_header, read_metadata_buckets
+from kvorum.member.snap.bolt_export import BoltExporter
 
-ASIDE: Final = 64 << 20
+LARGE_DATABASE_BYTES: Final = 64 << 20
 """A database with at least this many bytes in use is read by another process."""
-PIECE: Final = 256 << 10
+CHUNK_BYTES: Final = 256 << 10
 """Size of one piece of a bbolt file, in bytes."""
-IMAGE_PIECE: Final = 1 << 20
+IMAGE_CHUNK_BYTES: Final = 1 << 20
 """Size of one piece of a Kvorum file, in bytes. Such a file needs no conversion."""
-IMAGE_STEP: Final = 4
-"""Number of pieces that a thread reads at once from a file of at least `ASIDE` bytes. Reading is
+IMAGE_CHUNKS_PER_READ: Final = 4
+"""Number of pieces that a thread reads at once from a file of at least `LARGE_DATABASE_BYTES` bytes. Reading is
 fast, but on a busy machine the thread has to wait for a processor each time."""
-SPARSE: Final = 2
+MAX_SPARSE_RATIO: Final = 2
 """A Kvorum file is sent only if it is at most this many times as large as its content. The rest are
 free pages."""
-PIPE: Final = 1 << 20
+PIPE_BYTES: Final = 1 << 20
 """Bytes by which the other process may be ahead of the reader. This is the maximum size of a pipe
 in Linux."""
 
 lg = get_logger()
 
 
-class DatabaseSource(Protocol):
-    """The file of a database, in pieces with a total of ``size`` bytes. ``small`` contains its
+class DatabaseChunkSource(Protocol):
+    """The file of a database, in pieces with a total of ``size`` bytes. ``metadata`` contains its
     small buckets."""
 
     size: int
-    small: Small
+    metadata: BucketContents
 
-    async def next(self) -> bytes:
+    async def read_chunk(self) -> bytes:
         """Return the next piece, or b"" after the last one. Only one call may be in progress.
 
         Raises:
@@ -54,90 +54,92 @@ class DatabaseSource(Protocol):
         """
 
     async def close(self) -> None:
-        """Release the database. A call of `next` that is in progress may fail."""
+        """Release the database. A call of `read_chunk` that is in progress may fail."""
 
 
-async def open_source(backend: Backend) -> DatabaseSource:
+async def open_bolt_source(backend: Backend) -> DatabaseChunkSource:
     """Open everything written so far as a bbolt file. Raises BackendError."""
     # The view and the other process see only committed data.
     await backend.commit()
-    if backend.size_in_use() >= ASIDE and has_interpreter():
+    if backend.size_in_use() >= LARGE_DATABASE_BYTES and can_spawn_python():
         try:
-            return await AsideSource.open(backend)
+            return await SubprocessBoltSource.open(backend)
         except (OSError, ValueError) as error:
             lg.warn(
                 "could not start a separate process; reading the database in this one",
                 error=error,
             )
-    return await ThreadSource.open(backend)
+    return await ThreadedBoltSource.open(backend)
 
 
-async def open_image(backend: Backend) -> DatabaseSource | None:
+async def open_image_source(backend: Backend) -> DatabaseChunkSource | None:
     """Open the Kvorum file as it is, or return None if it has too many free pages to be sent.
     Raises BackendError."""
-    if not AVAILABLE or backend.size() > SPARSE * max(backend.size_in_use(), ASIDE):
+    if not RAW_COPY_SUPPORTED or backend.size() > MAX_SPARSE_RATIO * max(
+        backend.size_in_use(), LARGE_DATABASE_BYTES
+    ):
         return None
-    image = await backend.image()
+    image = await backend.open_raw_copy()
     try:
-        small = await backend.in_thread(lambda: small_buckets(image.view))
+        metadata = await backend.run_in_thread(lambda: read_metadata_buckets(image.view))
     except BaseException:
         image.close()
         raise
-    return ImageSource(backend, image, small)
+    return LmdbImageSource(backend, image, metadata)
 
 
-class ImageSource:
+class LmdbImageSource:
     """A Kvorum LMDB file, for another member that runs Kvorum."""
 
-    def __init__(self, backend: Backend, image: Image[Any], small: Small) -> None:
+    def __init__(self, backend: Backend, image: RawFileCopy[Any], metadata: BucketContents) -> None:
         self.size = image.size
-        self.small = small
+        self.metadata = metadata
         self._backend = backend
         self._image = image
-        self._reading = Lock()
-        self._step = IMAGE_STEP if image.size >= ASIDE else 1
-        self._pieces: list[bytes] = []  # pieces that were read in advance, the next one last
+        self._read_lock = Lock()
+        self._chunks_per_read = IMAGE_CHUNKS_PER_READ if image.size >= LARGE_DATABASE_BYTES else 1
+        self._chunks: list[bytes] = []  # pieces that were read in advance, the next one last
 
-    async def next(self) -> bytes:
-        if not self._pieces:
-            self._pieces = await self._backend.in_thread(self._read)
-        return self._pieces.pop()
+    async def read_chunk(self) -> bytes:
+        if not self._chunks:
+            self._chunks = await self._backend.run_in_thread(self._read_ahead)
+        return self._chunks.pop()
 
-    def _read(self) -> list[bytes]:
+    def _read_ahead(self) -> list[bytes]:
         """Read some pieces. The next one is the last in the list."""
-        with self._reading:
-            return [self._image.read(IMAGE_PIECE) for _ in range(self._step)][::-1]
+        with self._read_lock:
+            return [self._image.read(IMAGE_CHUNK_BYTES) for _ in range(self._chunks_per_read)][::-1]
 
     async def close(self) -> None:
         # This makes a read in progress fail with ViewLostError, and release the lock.
         self._image.view.close()
-        await asyncio.get_running_loop().run_in_executor(None, self._close)
+        await asyncio.get_running_loop().run_in_executor(None, self._close_image)
 
-    def _close(self) -> None:
-        with self._reading:
+    def _close_image(self) -> None:
+        with self._read_lock:
             self._image.close()
 
 
-class ThreadSource:
+class ThreadedBoltSource:
     """A bbolt file that is created by a thread of the backend."""
 
-    def __init__(self, backend: Backend, view: ReadView, export: BoltExport) -> None:
+    def __init__(self, backend: Backend, view: ReadView, export: BoltExporter) -> None:
         self.size = export.size
-        self.small = small_buckets(view)
+        self.metadata = read_metadata_buckets(view)
         self._backend = backend
         self._view = view
-        self._pieces = export.pieces()
+        self._chunks = export.iter_chunks()
 
     @classmethod
-    async def open(cls, backend: Backend) -> ThreadSource:
+    async def open(cls, backend: Backend) -> ThreadedBoltSource:
         """Start reading the current state. Raises BackendError."""
         while True:
             view = backend.read_view()
             try:
-                return await backend.in_thread(
-                    lambda view=view: cls(backend, view, BoltExport(view))  # type: ignore[misc]
+                return await backend.run_in_thread(
+                    lambda view=view: cls(backend, view, BoltExporter(view))  # type: ignore[misc]
                 )
-            except ViewLostError:
+            except ViewClosedError:
                 # LMDB allows no view while its map grows. The map doubles each time, so this is
                 # rare.
                 view.close()
@@ -146,98 +148,100 @@ class ThreadSource:
                 view.close()
                 raise
 
-    async def next(self) -> bytes:
-        return await self._backend.in_thread(lambda: next(self._pieces, b""))
+    async def read_chunk(self) -> bytes:
+        return await self._backend.run_in_thread(lambda: next(self._chunks, b""))
 
     async def close(self) -> None:
         """Close the view. If a thread is still reading, it gets ViewLostError and stops."""
         self._view.close()
 
 
-class AsideSource:
+class SubprocessBoltSource:
     """A bbolt file that is created by another process. If it is not read, its pipe fills up and the
     process waits."""
 
-    def __init__(self, backend: Backend, helper: Helper) -> None:
+    def __init__(self, backend: Backend, process: WorkerProcess) -> None:
         self.size = 0
-        self.small: Small = {}
+        self.metadata: BucketContents = {}
         self._backend = backend
-        self._helper = helper
+        self._process = process
         self._loop = asyncio.get_running_loop()
-        self._reading = Lock()
+        self._read_lock = Lock()
         self._closed = False
-        self._left = 0  # bytes of the file that are still to come
+        self._remaining = 0  # bytes of the file that are still to come
 
     @classmethod
-    async def open(cls, backend: Backend) -> AsideSource:
+    async def open(cls, backend: Backend) -> SubprocessBoltSource:
         """Start the other process. Raise BackendError, OSError, or ValueError if that process gives
         up."""
-        async with backend.staying():
-            source = cls(backend, await _started(backend))
+        async with backend.prevent_file_replacement():
+            source = cls(backend, await _start_export_process(backend))
             try:
                 # The process sends an empty line once it has opened its view. Until then, the
                 # database file must stay where it is, which `staying` guarantees.
-                await backend.in_thread(source._line)
+                await backend.run_in_thread(source._read_line)
             except BaseException:
                 await source.close()
                 raise
         try:
-            source.size, source.small = decode_head(await backend.in_thread(source._line))
+            source.size, source.metadata = decode_export_header(
+                await backend.run_in_thread(source._read_line)
+            )
         except BaseException:
             await source.close()
             raise
-        source._left = source.size
+        source._remaining = source.size
         return source
 
-    def _line(self) -> bytes:
-        with self._reading:
-            return b"" if self._closed else self._helper.output.readline()
+    def _read_line(self) -> bytes:
+        with self._read_lock:
+            return b"" if self._closed else self._process.output.readline()
 
-    async def next(self) -> bytes:
+    async def read_chunk(self) -> bytes:
         try:
-            piece = await self._backend.in_thread(self._read)
+            chunk = await self._backend.run_in_thread(self._read_from_pipe)
         except OSError as error:
             raise BackendError(f"cannot read {self._backend.path}: {error}") from error
-        self._left -= len(piece)
-        assert self._left >= 0, (self._left, self.size)
-        if not piece and self._left:
+        self._remaining -= len(chunk)
+        assert self._remaining >= 0, (self._remaining, self.size)
+        if not chunk and self._remaining:
             raise BackendError(f"the process that reads {self._backend.path} has exited too early")
-        return piece
+        return chunk
 
-    def _read(self) -> bytes:
-        with self._reading:
-            return b"" if self._closed else self._helper.output.read(PIECE)
+    def _read_from_pipe(self) -> bytes:
+        with self._read_lock:
+            return b"" if self._closed else self._process.output.read(CHUNK_BYTES)
 
     async def close(self) -> None:
-        self._helper.kill()
-        await self._loop.run_in_executor(None, self._reap)
+        self._process.kill()
+        await self._loop.run_in_executor(None, self._reap_process)
         # Otherwise, LMDB would keep the pages of the killed process's view forever.
-        self._backend.forget_dead_readers()
+        self._backend.clear_stale_readers()
 
-    def _reap(self) -> None:
+    def _reap_process(self) -> None:
         # The process was killed, so a thread that reads from the pipe reaches its end.
-        with self._reading:
+        with self._read_lock:
             self._closed = True
-            self._helper.close()
+            self._process.close()
 
 
-async def _started(backend: Backend) -> Helper:
+async def _start_export_process(backend: Backend) -> WorkerProcess:
     """Start the other process. If the caller is cancelled in the meantime, stop the process. Raises
     OSError."""
-    starting = asyncio.ensure_future(backend.in_thread(lambda: _start(backend)))
+    starting = asyncio.ensure_future(backend.run_in_thread(lambda: _spawn_export_process(backend)))
     try:
         # If the caller is cancelled, the process must still be stopped once it has started.
         return await asyncio.shield(starting)
     except asyncio.CancelledError:
-        starting.add_done_callback(_end)
+        starting.add_done_callback(_close_abandoned_process)
         raise
 
 
-def _start(backend: Backend) -> Helper:
+def _spawn_export_process(backend: Backend) -> WorkerProcess:
     arguments = (str(backend.path), str(backend.database.map_size))
-    return Helper(aside.__name__, *arguments, buffer=PIECE, pipe=PIPE)
+    return WorkerProcess(aside.__name__, *arguments, buffer_size=CHUNK_BYTES, pipe_size=PIPE_BYTES)
 
 
-def _end(starting: asyncio.Future[Helper]) -> None:
+def _close_abandoned_process(starting: asyncio.Future[WorkerProcess]) -> None:
     if not starting.cancelled() and starting.exception() is None:
         starting.result().close()

@@ -15,49 +15,51 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from kvorum.common.helpers import run
+from kvorum.common.helpers import run_worker_process
 from kvorum.common.log import get_logger
-from kvorum.common.process import has_interpreter
-from kvorum.member.backend import FILE_NAME, INDEX_NAME, Backend
+from kvorum.common.process import can_spawn_python
+from kvorum.member.backend import DB_FILE_NAME, INDEX_FILE_NAME, Backend
 from kvorum.member.mvcc.store import Store
 
-SMALL: Final = 16 << 20
+MIN_DATABASE_BYTES: Final = 16 << 20
 """If a database has fewer bytes, its index is built when the database is used."""
 NICENESS: Final = 5
 """Lowers the priority, so that the member's own process gets the processor first."""
 lg = get_logger()
 
 
-def make_index(database: Path, target: Path, *, stopping: Callable[[], bool]) -> None:
+def build_index_in_subprocess(
+    database: Path, target: Path, *, should_stop: Callable[[], bool]
+) -> None:
     """Build the index of a large database in another process.
 
     ``database`` must be a file that the next start does not need, because the other process keeps
     it open and locked even if the member is killed.
 
-    If this fails, or ``stopping`` has returned true, there is no index, and it is built when the
+    If this fails, or ``should_stop`` has returned true, there is no index, and it is built when the
     database is used.
     """
-    if database.stat().st_size < SMALL or not has_interpreter():
+    if database.stat().st_size < MIN_DATABASE_BYTES or not can_spawn_python():
         return
     lg.info("building the index of the received database", path=str(database))
     try:
-        with TemporaryDirectory(prefix="tmp-", dir=database.parent) as folder:
-            os.link(database, Path(folder, FILE_NAME))
-            if run(__name__, folder, stopping=stopping).code == 0:
-                Path(folder, INDEX_NAME).rename(target)
+        with TemporaryDirectory(prefix="tmp-", dir=database.parent) as directory:
+            os.link(database, Path(directory, DB_FILE_NAME))
+            if run_worker_process(__name__, directory, should_stop=should_stop).code == 0:
+                Path(directory, INDEX_FILE_NAME).rename(target)
     except OSError as error:
         lg.warn("the index will be built later, which blocks the member for a while", error=error)
 
 
-def main(folder: str) -> None:
+def main(directory: str) -> None:
     """Create the index next to the database, in a folder that no other process uses."""
     os.nice(NICENESS)
-    backend = Backend(Path(folder, FILE_NAME))
+    backend = Backend(Path(directory, DB_FILE_NAME))
     try:
         store = Store(backend)
         store.restore()
         backend.commit_now()
-        store.indexer.write_now()
+        store.index_manager.flush_blocking()
     finally:
         backend.close()
 

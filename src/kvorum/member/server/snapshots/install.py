@@ -29,16 +29,16 @@ from kvorum.common.directories import fsync_directory, sync_file
 from kvorum.common.log import get_logger
 from kvorum.common.telemetry import Gauge
 from kvorum.common.types import Index
-from kvorum.member.backend import FILE_NAME, Backend, Bucket, CorruptError
-from kvorum.member.backend.check import check_file
-from kvorum.member.backend.image import image_value, is_image
+from kvorum.member.backend import DB_FILE_NAME, Backend, Bucket, CorruptDatabaseError
+from kvorum.member.backend.check import check_file_integrity
+from kvorum.member.backend.image import is_lmdb_file, read_value_from_file
 from kvorum.member.raft.types import Snapshot
-from kvorum.member.server.apply.meta import CONSISTENT_INDEX
-from kvorum.member.server.snapshots.goimport import made_usable
+from kvorum.member.server.apply.meta import CONSISTENT_INDEX_KEY
+from kvorum.member.server.snapshots.goimport import convert_if_bolt
 from kvorum.member.snap.errors import SnapError
 from kvorum.member.snap.snapshotter import SnapshotFiles
 
-CONVERTED: Final = "tmp-" + FILE_NAME
+CONVERTED_FILE_NAME: Final = "tmp-" + DB_FILE_NAME
 """The name of the converted database until it replaces the old one. A start deletes all files named
 ``tmp-*``."""
 
@@ -50,30 +50,32 @@ class SnapshotInstaller:
     """Installs received snapshots one at a time. If several are waiting, only the latest one is
     installed.
 
-    ``restore`` is called at the moment when the backend switches to the new content, and must
-    reload the whole state. Then ``done`` is called with the index of the snapshot.
+    ``restore_state`` is called at the moment when the backend switches to the new content, and must
+    reload the whole state. Then ``on_installed`` is called with the index of the snapshot.
     """
 
     files: SnapshotFiles
     backend: Backend
     loop: asyncio.AbstractEventLoop
-    restore: Callable[[Snapshot], None]
-    done: Callable[[Index], None]
-    failed: Callable[[BaseException], None]
+    restore_state: Callable[[Snapshot], None]
+    on_installed: Callable[[Index], None]
+    on_fatal_error: Callable[[BaseException], None]
     in_progress: Gauge
 
     def __post_init__(self) -> None:
-        self._wanted: Snapshot | None = None  # the latest snapshot that is waiting for installation
-        self._placing = threading.Lock()  # held while a received file gets its final name
+        self._pending: Snapshot | None = (
+            None  # the latest snapshot that is waiting for installation
+        )
+        self._rename_lock = threading.Lock()  # held while a received file gets its final name
         self._task: asyncio.Task[None] | None = None
         self._stopping = False
-        self.busy = False
+        self.is_installing = False
         """Whether the state is about to be replaced. If so, what is in memory belongs to the old
         state. It must not be written to the new database, or sent to other members."""
 
     # Step 1
 
-    async def adopt(self, database: Path, index: Index) -> None:
+    async def save_received_database(self, database: Path, index: Index) -> None:
         """Keep a received file as the database of the snapshot at ``index``. Raise SnapError if it
         is not a database, ends before ``index``, or cannot be saved. In that case, the snapshot
         must not enter the log.
@@ -83,25 +85,29 @@ class SnapshotInstaller:
         It is deleted when this member takes its next own snapshot.
         """
         path = self.files.db_path(index)
-        await self.backend.in_thread(lambda: _adopt(database, path, index, self._placing))
+        await self.backend.run_in_thread(
+            lambda: _verify_and_save_database(database, path, index, self._rename_lock)
+        )
         lg.info("saved database snapshot to disk", path=str(path))
 
-    async def adopt_index(self, index: Path) -> None:
+    async def save_received_index(self, index: Path) -> None:
         """Keep a received key index until its database replaces the current one. Raises OSError."""
-        await self.backend.in_thread(lambda: index.replace(self.backend.derived.spare))
+        await self.backend.run_in_thread(
+            lambda: index.replace(self.backend.index_file.received_path)
+        )
 
     # Step 3
 
     def install(self, snapshot: Snapshot) -> None:
         """Start replacing the state with ``snapshot``, whose record is in the log."""
-        index, wanted = snapshot.metadata.index, self._wanted
+        index, pending = snapshot.metadata.index, self._pending
         assert index > 0, index
-        assert wanted is None or index > wanted.metadata.index, (index, wanted)
-        self._wanted = snapshot
-        self.busy = True
+        assert pending is None or index > pending.metadata.index, (index, pending)
+        self._pending = snapshot
+        self.is_installing = True
         if self._task is None:
             self.in_progress.value = 1
-            self._task = self.loop.create_task(self._run())
+            self._task = self.loop.create_task(self._install_pending())
 
     async def stop(self) -> None:
         """Stop, even in the middle of an installation. The next start finishes it."""
@@ -110,74 +116,78 @@ class SnapshotInstaller:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
 
-    async def _run(self) -> None:
+    async def _install_pending(self) -> None:
         try:
-            while self._wanted is not None:
-                snapshot, self._wanted = self._wanted, None
-                await self._install(snapshot)
+            while self._pending is not None:
+                snapshot, self._pending = self._pending, None
+                await self._install_snapshot(snapshot)
         except Exception as error:
-            self.failed(error)
+            self.on_fatal_error(error)
         finally:
             self._task = None
             self.in_progress.value = 0
 
-    async def _install(self, snapshot: Snapshot) -> None:
+    async def _install_snapshot(self, snapshot: Snapshot) -> None:
         meta = snapshot.metadata
-        started = self.loop.time()
+        started_at = self.loop.time()
         lg.info(
             "applying snapshot",
             incoming_leader_snapshot_index=meta.index,
             incoming_leader_snapshot_term=meta.term,
         )
         received = self.files.find_db(meta.index)
-        converted = self.files.directory / CONVERTED
-        await failpoint.passed("applyBeforeOpenSnapshot")
-        usable = await self.backend.in_thread(lambda: self._made_usable(received, converted))
+        converted = self.files.directory / CONVERTED_FILE_NAME
+        await failpoint.hit_async("applyBeforeOpenSnapshot")
+        usable = await self.backend.run_in_thread(
+            lambda: self._convert_and_index(received, converted)
+        )
         lg.info("applySnapshot: opened snapshot backend")
-        await failpoint.passed("applyAfterOpenSnapshot")
-        if self._wanted is not None:
+        await failpoint.hit_async("applyAfterOpenSnapshot")
+        if self._pending is not None:
             return  # a newer snapshot has arrived and replaces this one
         # Called in the same step in which reads start to see the new content.
-        self.backend.on_replace = lambda: self._take(snapshot)
+        self.backend.on_replace = lambda: self._on_backend_replaced(snapshot)
         await self.backend.replace(usable)
         # The received files can only be deleted now, because until here a restart would have needed
         # one.
-        await self.backend.in_thread(lambda: self.files.release_dbs(meta.index + 1))
+        await self.backend.run_in_thread(lambda: self.files.delete_dbs_before(meta.index + 1))
         lg.info(
             "applied snapshot",
             incoming_leader_snapshot_index=meta.index,
             incoming_leader_snapshot_term=meta.term,
-            took=timedelta(seconds=self.loop.time() - started),
+            took=timedelta(seconds=self.loop.time() - started_at),
         )
 
-    def _made_usable(self, received: Path, converted: Path) -> Path:
+    def _convert_and_index(self, received: Path, converted: Path) -> Path:
         """Return the path of a database in Kvorum's format. If it is large, it also has an
         index."""
         # Rarely needed, and slow to load.
-        from kvorum.member.server.snapshots.index_aside import make_index
+        from kvorum.member.server.snapshots.index_aside import build_index_in_subprocess
 
-        index = self.backend.derived.spare
-        usable = made_usable(received, converted, stopping=lambda: self._stopping)
+        index = self.backend.index_file.received_path
+        usable = convert_if_bolt(received, converted, should_stop=lambda: self._stopping)
         if usable is not received:
             # Members that run etcd send no index, so an existing one belongs to another database.
             index.unlink(missing_ok=True)
-            make_index(usable, index, stopping=lambda: self._stopping)
+            build_index_in_subprocess(usable, index, should_stop=lambda: self._stopping)
         return usable
 
-    def _take(self, snapshot: Snapshot) -> None:
-        self.restore(snapshot)
-        # Cleared before `done`, which applies entries whose results belong to the new state.
-        self.busy = self._wanted is not None
-        self.done(snapshot.metadata.index)
+    def _on_backend_replaced(self, snapshot: Snapshot) -> None:
+        self.restore_state(snapshot)
+        # Cleared before `on_installed`, which applies entries whose results belong to the new state.
+        self.is_installing = self._pending is not None
+        self.on_installed(snapshot.metadata.index)
 
 
-def _adopt(database: Path, target: Path, index: Index, placing: threading.Lock) -> None:
+def _verify_and_save_database(
+    database: Path, target: Path, index: Index, rename_lock: threading.Lock
+) -> None:
     """Check and sync a received file, and give it its final name."""
     try:
-        _check(database, target, index)
+        _check_received_database(database, target, index)
         with open(database, "rb+") as file:
             sync_file(file.fileno())
-        with placing:  # two leaders may have sent files for the same index
+        with rename_lock:  # two leaders may have sent files for the same index
             if target.exists():  # keep the first file, because its installation may have started
                 database.unlink()
             else:
@@ -188,7 +198,7 @@ def _adopt(database: Path, target: Path, index: Index, placing: threading.Lock) 
         raise SnapError(target, f"cannot be saved: {error}") from error
 
 
-def _check(database: Path, target: Path, index: Index) -> None:
+def _check_received_database(database: Path, target: Path, index: Index) -> None:
     """Raise SnapError unless the file is a database that includes the entry at ``index``. If the
     log contained a snapshot without a usable database, this member could not start again.
 
@@ -196,23 +206,23 @@ def _check(database: Path, target: Path, index: Index) -> None:
     them. A bbolt file is checked when it is converted.
     """
     try:
-        if is_image(database):
-            check_file(database, records=True)
-        found = _index_of(database)
-    except (BoltError, CorruptError, KeyError) as error:
+        if is_lmdb_file(database):
+            check_file_integrity(database, check_records=True)
+        consistent_index = _read_consistent_index(database)
+    except (BoltError, CorruptDatabaseError, KeyError) as error:
         # KeyError means that there is no bucket with the index.
         raise SnapError(target, f"the received file is not a database: {error}") from error
-    if found < index:
+    if consistent_index < index:
         raise SnapError(
-            target, f"the received database ends at entry {found}, before entry {index}"
+            target, f"the received database ends at entry {consistent_index}, before entry {index}"
         )
 
 
-def _index_of(database: Path) -> Index:
+def _read_consistent_index(database: Path) -> Index:
     """Return the index of the last entry whose result is in the database."""
-    key = CONSISTENT_INDEX
-    if is_image(database):
-        value = image_value(database, Bucket.META, key)
+    key = CONSISTENT_INDEX_KEY
+    if is_lmdb_file(database):
+        value = read_value_from_file(database, Bucket.META, key)
     else:
         from kvorum.common.bolt.reader import BoltFile
 

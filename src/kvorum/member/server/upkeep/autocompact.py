@@ -16,35 +16,35 @@ from kvorum.common.log import get_logger
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import Revision
 from kvorum.member.mvcc.store import Store
-from kvorum.member.server.consensus.proposer import Proposer, Told
+from kvorum.member.server.consensus.proposer import CallbackCaller, Proposer
 from kvorum.member.server.consensus.raftnode import RaftNode
 
-HOUR: Final = 3600.0
-REVISION_INTERVAL: Final = 300.0
-"""Seconds between two calls of `RevisionPolicy.due`, as in etcd."""
-_SAMPLES: Final = 10
-"""Number of revisions that `PeriodicPolicy` records per period, or per hour if the period is longer
+HOUR_SECONDS: Final = 3600.0
+REVISION_INTERVAL_SECONDS: Final = 300.0
+"""Seconds between two calls of `RevisionCompactionPolicy.get_due_revision`, as in etcd."""
+_SAMPLES_PER_PERIOD: Final = 10
+"""Number of revisions that `PeriodicCompactionPolicy` records per period, or per hour if the period is longer
 than an hour."""
 
 lg = get_logger()
 
 
-class Policy(Protocol):
+class CompactionPolicy(Protocol):
     """Decides when to compact, and at which revision. All times are seconds on the same clock,
     since any starting point."""
 
     interval: float
-    """Seconds between two calls of `due`."""
+    """Seconds between two calls of `get_due_revision`."""
 
-    def due(self, now: float, current: Revision) -> Revision | None:
+    def get_due_revision(self, now: float, current: Revision) -> Revision | None:
         """Return the revision at which to compact now, or None."""
 
-    def done(self, now: float, revision: Revision) -> None:
+    def record_compaction(self, now: float, revision: Revision) -> None:
         """Record that the compaction at this revision has succeeded, or that the store was already
         compacted there."""
 
 
-class PeriodicPolicy:
+class PeriodicCompactionPolicy:
     """Keeps the history of the last ``period`` seconds.
 
     It periodically records the current revision. The oldest recorded revision is about one period
@@ -57,59 +57,61 @@ class PeriodicPolicy:
 
     def __init__(self, period: float, now: float, current: Revision) -> None:
         assert period > 0, period
-        self.interval = min(period, HOUR) / _SAMPLES
+        self.interval = min(period, HOUR_SECONDS) / _SAMPLES_PER_PERIOD
         self._period = period
-        self._noted: deque[Revision] = deque(maxlen=int(period / self.interval) + 1)  # oldest first
+        self._revisions: deque[Revision] = deque(
+            maxlen=int(period / self.interval) + 1
+        )  # oldest first
         self._wait = period  # seconds from the last success to the next compaction
         self._last_success = now
-        self._last: Revision | None = None
-        self._noted.append(current)
+        self._last_compacted: Revision | None = None
+        self._revisions.append(current)
 
-    def due(self, now: float, current: Revision) -> Revision | None:
-        oldest = self._noted[0]
-        self._noted.append(current)
+    def get_due_revision(self, now: float, current: Revision) -> Revision | None:
+        oldest = self._revisions[0]
+        self._revisions.append(current)
         # Allow a tolerance of half an interval, so that a timer that fires slightly early does not
         # delay the compaction by a whole interval.
-        early = now - self._last_success < self._wait - self.interval / 2
+        is_early = now - self._last_success < self._wait - self.interval / 2
         # Without new revisions, there is nothing to compact.
-        if early or oldest == self._last:
+        if is_early or oldest == self._last_compacted:
             return None
         # Only the first compaction has to wait for a whole period.
-        self._wait = min(self._period, HOUR)
+        self._wait = min(self._period, HOUR_SECONDS)
         return oldest
 
-    def done(self, now: float, revision: Revision) -> None:
-        self._last = revision
+    def record_compaction(self, now: float, revision: Revision) -> None:
+        self._last_compacted = revision
         self._last_success = now
 
 
-class RevisionPolicy:
+class RevisionCompactionPolicy:
     """Keeps the last ``retention`` revisions, and compacts every five minutes."""
 
-    interval = REVISION_INTERVAL
+    interval = REVISION_INTERVAL_SECONDS
 
     def __init__(self, retention: int) -> None:
         assert retention > 0, retention
         self._retention = retention
-        self._last = Revision(0)
+        self._last_compacted = Revision(0)
 
-    def due(self, now: float, current: Revision) -> Revision | None:
+    def get_due_revision(self, now: float, current: Revision) -> Revision | None:
         revision = Revision(current - self._retention)
-        return revision if revision > 0 and revision != self._last else None
+        return revision if revision > 0 and revision != self._last_compacted else None
 
-    def done(self, now: float, revision: Revision) -> None:
-        self._last = revision
+    def record_compaction(self, now: float, revision: Revision) -> None:
+        self._last_compacted = revision
 
 
 @dataclass(eq=False, repr=False)
 class AutoCompactor:
     """Proposes the compactions that the policy requests, if this member leads.
 
-    The owner calls `check` every ``interval`` seconds. ``mode`` is the name of the policy in log
+    The owner calls `compact_if_due` every ``interval`` seconds. ``mode`` is the name of the policy in log
     lines.
     """
 
-    policy: Policy
+    policy: CompactionPolicy
     mode: str
     store: Store
     raft: RaftNode
@@ -119,33 +121,35 @@ class AutoCompactor:
     def __post_init__(self) -> None:
         self.interval = self.policy.interval
 
-    def check(self) -> None:
+    def compact_if_due(self) -> None:
         """Propose a compaction if the policy requests one."""
         # Followers also call their policy, so that it knows the old revisions if this member is
         # elected.
-        revision = self.policy.due(self.clock(), self.store.rev)
+        revision = self.policy.get_due_revision(self.clock(), self.store.rev)
         if revision is None or not self.raft.is_leader:
             return
         lg.info(f"starting auto {self.mode} compaction", revision=revision)
         request = pb.CompactionRequest(revision=revision)
-        told = Told(lambda error: self._compacted(revision, error))
-        self.proposer.propose("compaction", request, told)
+        caller = CallbackCaller(lambda error: self._on_compaction_done(revision, error))
+        self.proposer.propose("compaction", request, caller)
 
-    def _compacted(self, revision: Revision, error: str) -> None:
+    def _on_compaction_done(self, revision: Revision, error: str) -> None:
         # Another client may have compacted at this or a later revision, which is just as good.
         if error and error != errors.Compacted.message:
             lg.warn(f"failed auto {self.mode} compaction", revision=revision, error=error)
             return
-        self.policy.done(self.clock(), revision)
+        self.policy.record_compaction(self.clock(), revision)
         lg.info(f"completed auto {self.mode} compaction", revision=revision)
 
 
-def policy_for(mode: str, retention: float, now: float, current: Revision) -> Policy | None:
+def make_compaction_policy(
+    mode: str, retention: float, now: float, current: Revision
+) -> CompactionPolicy | None:
     """Return the policy for ``--auto-compaction-mode``. ``retention`` is a number of revisions in
     the mode "revision", and otherwise a number of seconds. 0 disables automatic compaction, and
     returns None."""
     if not retention:
         return None
     if mode == "revision":
-        return RevisionPolicy(int(retention))
-    return PeriodicPolicy(retention, now, current)
+        return RevisionCompactionPolicy(int(retention))
+    return PeriodicCompactionPolicy(retention, now, current)

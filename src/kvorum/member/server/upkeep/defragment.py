@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import time
 
-from kvorum.common.log import get_logger, took
+from kvorum.common.log import get_logger, to_duration
 from kvorum.member.backend import Backend
-from kvorum.member.server.kv.quota import Quota
+from kvorum.member.server.kv.quota import BackendQuota
 
 lg = get_logger()
 
 
-async def defragment(backend: Backend, quota: Quota) -> None:
+async def defragment(backend: Backend, quota: BackendQuota) -> None:
     """Return once the file has no more free pages. Raises BackendError."""
     lg.info("starting defragment")
-    begin, size, in_use = time.monotonic(), backend.size(), backend.size_in_use()
+    started_at, size, in_use = time.monotonic(), backend.size(), backend.size_in_use()
     await backend.defrag()
     # The quota applies to the size of the file, so there may be free space again.
-    quota.refresh()
+    quota.refresh_size()
     lg.info(
         "finished defragmenting directory",
         path=str(backend.database.path),
@@ -25,6 +25,6 @@ async def defragment(backend: Backend, quota: Quota) -> None:
         current_db_size_bytes=backend.size(),
         current_db_size_in_use_bytes_diff=backend.size_in_use() - in_use,
         current_db_size_in_use_bytes=backend.size_in_use(),
-        took=took(time.monotonic() - begin),
+        took=to_duration(time.monotonic() - started_at),
     )
     lg.info("finished defragment")

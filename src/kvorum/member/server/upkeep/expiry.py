@@ -13,93 +13,93 @@ from typing import Final
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import LeaseID, Principal, Term
 from kvorum.member.lease.lessor import Lessor
-from kvorum.member.server.consensus.applied import Applied
-from kvorum.member.server.consensus.proposer import Ignored, Proposer, Told
+from kvorum.member.server.consensus.applied import AppliedBatch
+from kvorum.member.server.consensus.proposer import CallbackCaller, NullCaller, Proposer
 
-INTERVAL: Final = 0.5
+EXPIRY_INTERVAL_SECONDS: Final = 0.5
 """Seconds between two checks for expired leases, as in etcd."""
 MAX_IN_FLIGHT: Final = 16
 """Number of revocations that may be proposed but not completed, as in etcd."""
-BATCH: Final = 500
+EXPIRY_BATCH_SIZE: Final = 500
 """Number of expired leases that are taken from the lessor at a time."""
 
 
 @dataclass(eq=False, repr=False)
-class LeaseTimes:
+class LeaseClockStarter:
     """A subscriber of applied batches that starts and stops the leases' clock.
 
-    ``leads`` returns the term in which this member leads, or None. ``extend`` is the additional
+    ``get_leader_term`` returns the term in which this member leads, or None. ``extend_seconds`` is the additional
     time in seconds that every lease gets when this member becomes the leader, because no client
     could renew it during the election.
     """
 
     lessor: Lessor
-    leads: Callable[[], Term | None]
+    get_leader_term: Callable[[], Term | None]
     clock: Callable[[], float]
-    extend: float
+    extend_seconds: float
 
-    def applied(self, batch: Applied) -> None:
+    def on_applied(self, batch: AppliedBatch) -> None:
         """Let leases expire once this member has applied the first entry of its own term. At that
         point, all entries of earlier terms have been applied, so it knows all leases and
         renewals."""
         lessor = self.lessor
-        if batch.terms and not lessor.primary and self.leads() in batch.terms:
-            lessor.promote(self.clock(), self.extend)
+        if batch.new_terms and not lessor.primary and self.get_leader_term() in batch.new_terms:
+            lessor.promote(self.clock(), self.extend_seconds)
         # Entries are applied without reference to a clock, so the leases granted in this batch get
         # their expiry time here.
-        lessor.settle(self.clock())
+        lessor.on_batch_applied(self.clock())
 
-    def restore(self) -> None:
+    def reload_state(self) -> None:
         """Do nothing: the reloaded leases get their expiry times when this member becomes the
         leader again."""
 
 
 @dataclass(eq=False, repr=False)
-class LeaseExpiry:
+class ExpiredLeaseRevoker:
     """Proposes revocations and checkpoints for the leases that the lessor returns.
 
-    The owner calls `check` every `INTERVAL` seconds. ``expired`` counts the revoked leases.
-    ``own_principal`` returns the principal for the revocations, because they are authorized like
+    The owner calls `revoke_expired` every `EXPIRY_INTERVAL_SECONDS` seconds. ``expired_count`` counts the revoked leases.
+    ``get_principal`` returns the principal for the revocations, because they are authorized like
     client requests.
     """
 
     lessor: Lessor
     proposer: Proposer
-    checkpoints: bool
-    own_principal: Callable[[], Principal]
+    checkpoints_enabled: bool
+    get_principal: Callable[[], Principal]
 
     def __post_init__(self) -> None:
-        self.expired = 0
+        self.expired_count = 0
         # Expired leases whose revocation has not been proposed yet, the next one last.
         self._due: list[LeaseID] = []
         self._in_flight = 0  # revocations in progress, from 0 to MAX_IN_FLIGHT
         self._proposing = False
 
-    def check(self, now: float) -> None:
+    def revoke_expired(self, now: float) -> None:
         """Propose to revoke the leases that have expired by ``now``, a time on the lessor's
         clock."""
         if not self._due:
-            self._due = list(self.lessor.take_expired(now, BATCH))
+            self._due = list(self.lessor.take_expired(now, EXPIRY_BATCH_SIZE))
             self._due.reverse()
-        self._propose()
-        if self.checkpoints:
-            self._checkpoint(now)
+        self._propose_revocations()
+        if self.checkpoints_enabled:
+            self._propose_checkpoints(now)
 
-    def demoted(self) -> None:
+    def on_demoted(self) -> None:
         """Forget which leases have expired, because this member is no longer the leader, and the
         new leader may renew them."""
         self._due.clear()
 
-    def _answered(self, error: str) -> None:
+    def _on_revoke_done(self, error: str) -> None:
         """Propose the next revocation, now that one has completed."""
         assert 0 < self._in_flight <= MAX_IN_FLIGHT, self._in_flight
         # After an error, either the lease no longer exists, or the lessor will return it again.
         if not error:
-            self.expired += 1
+            self.expired_count += 1
         self._in_flight -= 1
-        self._propose()
+        self._propose_revocations()
 
-    def _propose(self) -> None:
+    def _propose_revocations(self) -> None:
         if self._proposing:
             # The proposer may refuse immediately, which calls this from within the loop below. That
             # loop continues with the next lease anyway.
@@ -108,19 +108,21 @@ class LeaseExpiry:
         while self._due and self._in_flight < MAX_IN_FLIGHT:
             self._in_flight += 1
             request = pb.LeaseRevokeRequest(ID=self._due.pop())
-            caller = Told(self._answered, self.own_principal())
+            caller = CallbackCaller(self._on_revoke_done, self.get_principal())
             # If another member becomes the leader, this must not be forwarded to it, because it may
             # have renewed the lease. (etcd does forward it.)
-            self.proposer.propose("lease_revoke", request, caller, leaders_own=True)
+            self.proposer.propose("lease_revoke", request, caller, leader_only=True)
         self._proposing = False
 
-    def _checkpoint(self, now: float) -> None:
+    def _propose_checkpoints(self, now: float) -> None:
         """Propose to log the remaining time of long leases, so that a new leader does not give them
         their full time again."""
         due = self.lessor.take_due_checkpoints(now)
         if due:
             request = pb.LeaseCheckpointRequest(
-                checkpoints=[pb.LeaseCheckpoint(ID=i, remaining_TTL=left) for i, left in due]
+                checkpoints=[
+                    pb.LeaseCheckpoint(ID=i, remaining_TTL=remaining) for i, remaining in due
+                ]
             )
             # If this is lost, the next checkpoint will contain more recent times.
-            self.proposer.propose("lease_checkpoint", request, Ignored(), leaders_own=True)
+            self.proposer.propose("lease_checkpoint", request, NullCaller(), leader_only=True)

@@ -8,76 +8,76 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from kvorum.common.process import has_interpreter
-from kvorum.member.backend import ViewLostError
-from kvorum.member.mvcc.indexer import WRITE_AT
+from kvorum.common.process import can_spawn_python
+from kvorum.member.backend import ViewClosedError
+from kvorum.member.mvcc.indexer import FLUSH_THRESHOLD_CHANGES
 from kvorum.member.mvcc.store import Store
-from kvorum.member.server.tasks import Work
+from kvorum.member.server.tasks import TaskCoroutine
 
-KEPT: Final = 20.0
+IDLE_TIMEOUT_SECONDS: Final = 20.0
 """Seconds that the process which writes the index is kept after a write, for the next one."""
 
 
 @dataclass(eq=False, repr=False)
-class Indexing:
+class IndexFlushScheduler:
     """Runs the writes of the index, one at a time.
 
-    ``written`` is called after each write. ``failed`` is called with an error after which the
+    ``on_flushed`` is called after each write. ``on_fatal_error`` is called with an error after which the
     member must stop.
     """
 
     store: Store
-    spawn: Callable[[Work], asyncio.Task[None]]
+    spawn: Callable[[TaskCoroutine], asyncio.Task[None]]
     """Runs a coroutine until it finishes or the server stops. A write in progress is then
     completed, or aborted when the file is closed."""
-    written: Callable[[], None]
-    failed: Callable[[BaseException], None]
+    on_flushed: Callable[[], None]
+    on_fatal_error: Callable[[BaseException], None]
 
     def __post_init__(self) -> None:
         self._task: asyncio.Task[None] | None = None
-        self._enough = asyncio.Event()
-        if has_interpreter():
-            self.store.indexer.use_process()
-        self.spawn(self._own())
+        self._flush_due = asyncio.Event()
+        if can_spawn_python():
+            self.store.index_manager.enable_subprocess()
+        self.spawn(self._claim_index_file())
 
-    async def _own(self) -> None:
+    async def _claim_index_file(self) -> None:
         """Complete the start: see `mvcc.ownership`."""
         try:
-            with suppress(ViewLostError):  # a leader's database has a different index
-                await self.store.indexer.own()
+            with suppress(ViewClosedError):  # a leader's database has a different index
+                await self.store.index_manager.commit_database_id()
         except Exception as error:
-            self.failed(error)
+            self.on_fatal_error(error)
 
-    def look(self) -> None:
+    def flush_if_due(self) -> None:
         """Start writing if there are enough changes and no write is in progress."""
-        if self.store.index.changes >= WRITE_AT:
-            self._enough.set()
+        if self.store.index.unflushed_changes >= FLUSH_THRESHOLD_CHANGES:
+            self._flush_due.set()
             if self._task is None:
-                self._task = self.spawn(self._run())
+                self._task = self.spawn(self._run_flush_loop())
 
-    async def _run(self) -> None:
+    async def _run_flush_loop(self) -> None:
         try:
-            while await self._is_needed():
-                await self.store.indexer.write()
-                self.written()
-            await self.store.indexer.rest()
+            while await self._wait_until_flush_due():
+                await self.store.index_manager.flush()
+                self.on_flushed()
+            await self.store.index_manager.stop_subprocess()
         except Exception as error:
-            self.failed(error)
+            self.on_fatal_error(error)
             return
         self._task = None
         # Changes that arrived during `rest` did not start a task, because this one still existed.
-        self.look()
+        self.flush_if_due()
 
-    async def _is_needed(self) -> bool:
+    async def _wait_until_flush_due(self) -> bool:
         """Wait until there are enough changes to write. Return false if that takes too long."""
         # So many changes may have arrived during a write that no more entries are applied until
-        # they are written. In that case, nothing would call `look` again.
-        if self.store.index.changes >= WRITE_AT:
+        # they are written. In that case, nothing would call `flush_if_due` again.
+        if self.store.index.unflushed_changes >= FLUSH_THRESHOLD_CHANGES:
             return True
-        self._enough.clear()
+        self._flush_due.clear()
         try:
-            async with asyncio.timeout(KEPT):
-                await self._enough.wait()
+            async with asyncio.timeout(IDLE_TIMEOUT_SECONDS):
+                await self._flush_due.wait()
         except TimeoutError:
             return False
         return True

@@ -6,8 +6,8 @@ from kvorum.common import errors
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import MemberID
 from kvorum.member.alarm import AlarmStore
-from kvorum.member.server.consensus.proposer import Caller, Proposer, Told, fail
-from kvorum.member.server.kv.quota import Quota
+from kvorum.member.server.consensus.proposer import CallbackCaller, Caller, Proposer, send_error
+from kvorum.member.server.kv.quota import BackendQuota
 
 
 class NoSpaceAlarm:
@@ -15,7 +15,7 @@ class NoSpaceAlarm:
     alarm is raised before the request is refused. Several refused requests share one proposal."""
 
     def __init__(
-        self, member: MemberID, alarms: AlarmStore, quota: Quota, proposer: Proposer
+        self, member: MemberID, alarms: AlarmStore, quota: BackendQuota, proposer: Proposer
     ) -> None:
         self._member = member
         self._alarms = alarms
@@ -23,19 +23,19 @@ class NoSpaceAlarm:
         self._proposer = proposer
         self._waiting: list[Caller] = []
 
-    def lets_in(self, caller: Caller, cost: int) -> bool:
+    def admit_if_within_quota(self, caller: Caller, cost: int) -> bool:
         """Whether a request of this cost may be proposed. If it does not fit, it is refused here,
         before it enters the log."""
         fits = self._quota.allows(cost)
         if not fits:
-            self.refuse(caller)
+            self.raise_alarm_and_reject(caller)
         return fits
 
-    def refuse(self, caller: Caller) -> None:
+    def raise_alarm_and_reject(self, caller: Caller) -> None:
         """Send `errors.NoSpace` to a caller, once the alarm is active or could not be raised."""
         # As in etcd, each member raises its own alarm.
         if any(alarm.memberID == self._member for alarm in self._alarms.get(pb.NOSPACE)):
-            fail(caller, errors.NoSpace)
+            send_error(caller, errors.NoSpace)
             return
         self._waiting.append(caller)
         if len(self._waiting) == 1:
@@ -44,9 +44,9 @@ class NoSpaceAlarm:
             )
             # This applies even if the alarm could not be raised, because there is no space either
             # way.
-            self._proposer.propose("alarm", request, Told(self._refuse_waiting))
+            self._proposer.propose("alarm", request, CallbackCaller(self._reject_waiting_callers))
 
-    def _refuse_waiting(self, _: str) -> None:
+    def _reject_waiting_callers(self, _: str) -> None:
         waiting, self._waiting = self._waiting, []
         for caller in waiting:
-            fail(caller, errors.NoSpace)
+            send_error(caller, errors.NoSpace)

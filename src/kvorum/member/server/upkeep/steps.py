@@ -12,52 +12,55 @@ from typing import Final, NamedTuple
 
 from kvorum.common import durations
 
-LEAST: Final = 0.01
+MIN_STEP_SECONDS: Final = 0.01
 """Minimum duration of a step to be recorded, in seconds."""
 MAX_STEPS: Final = 512
 """Number of steps that are kept. This is enough for five seconds, even if the member executes
 nothing but slow steps."""
 
 
-class _Step(NamedTuple):
-    what: str
-    began: float
-    ended: float
+class _SlowStep(NamedTuple):
+    name: str
+    started_at: float
+    ended_at: float
 
 
-class SlowSteps:
+class SlowStepTracker:
     """The most recent slow steps. ``clock`` returns seconds since any starting point."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._steps: deque[_Step] = deque(maxlen=MAX_STEPS)
+        self._steps: deque[_SlowStep] = deque(maxlen=MAX_STEPS)
 
-    def took(self, what: str, seconds: float) -> None:
-        """Record a step called ``what`` that has just finished, after ``seconds``."""
-        if seconds >= LEAST:
+    def record_step(self, name: str, seconds: float) -> None:
+        """Record a step called ``name`` that has just finished, after ``seconds``."""
+        if seconds >= MIN_STEP_SECONDS:
             now = self._clock()
-            self._steps.append(_Step(what, now - seconds, now))
+            self._steps.append(_SlowStep(name, now - seconds, now))
 
-    def since(self, began: float) -> list[str]:
+    def format_totals_since(self, since: float) -> list[str]:
         """Return what took the time since a given moment: the total duration of each kind of step,
         longest first. Steps may overlap, so the totals can exceed the elapsed time. Time that no
         step explains was spent waiting for other members."""
-        return [f"{what}: {_text(seconds)}" for what, seconds in self._sums(began)]
+        return [
+            f"{name}: {_format_duration(seconds)}"
+            for name, seconds in self._sum_durations_since(since)
+        ]
 
-    def spent(self, seconds: float) -> list[tuple[str, float]]:
+    def get_recent_totals(self, seconds: float) -> list[tuple[str, float]]:
         """Return the same for the last ``seconds``, as numbers."""
-        return self._sums(self._clock() - seconds)
+        return self._sum_durations_since(self._clock() - seconds)
 
-    def _sums(self, began: float) -> list[tuple[str, float]]:
-        found: dict[str, float] = {}
+    def _sum_durations_since(self, since: float) -> list[tuple[str, float]]:
+        totals: dict[str, float] = {}
         for step in self._steps:
             # Count only the part of the step after that moment.
-            seconds = step.ended - max(began, step.began)
+            seconds = step.ended_at - max(since, step.started_at)
             if seconds > 0:
-                found[step.what] = found.get(step.what, 0.0) + seconds
-        ordered = sorted(found.items(), key=lambda item: -item[1])
-        return [(what, seconds) for what, seconds in ordered if seconds >= LEAST]
+                totals[step.name] = totals.get(step.name, 0.0) + seconds
+        ordered = sorted(totals.items(), key=lambda item: -item[1])
+        return [(name, seconds) for name, seconds in ordered if seconds >= MIN_STEP_SECONDS]
 
 
-def _text(seconds: float) -> str:
-    return durations.render(round(seconds * 1000) * durations.MILLISECOND)
+def _format_duration(seconds: float) -> str:
+    return durations.format_duration(round(seconds * 1000) * durations.MILLISECOND)

@@ -10,32 +10,32 @@ from typing import Any
 from kvorum.common import errors
 from kvorum.common.log import get_logger
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb.wire import delimited
+from kvorum.common.pb.wire import encode_delimited
 from kvorum.common.types import Principal
 from kvorum.member.auth import AuthStore
-from kvorum.member.auth.tokens import new_prefix
-from kvorum.member.server.consensus.awaited import agreed, until_fresh
+from kvorum.member.auth.tokens import generate_token_prefix
+from kvorum.member.server.consensus.awaited import propose_and_wait, wait_for_read_index
 from kvorum.member.server.consensus.proposer import Proposer
-from kvorum.member.server.consensus.reads import LinearizableReads
-from kvorum.member.server.kv.permissions import Permissions
-from kvorum.member.server.users.passwords import Passwords
-from kvorum.member.server.users.tokenkinds import TokenKind
+from kvorum.member.server.consensus.reads import LinearizableReadQueue
+from kvorum.member.server.kv.permissions import PermissionChecker
+from kvorum.member.server.users.passwords import PasswordHasher
+from kvorum.member.server.users.tokenkinds import TokenProviderConfig
 
 lg = get_logger()
 
 
 @dataclass(eq=False, repr=False)
-class Logins:
+class LoginHandler:
     """Handles everything that involves a plaintext password. It never leaves this member, and stays
     in memory only until it has been hashed or compared. The log and the other members receive only
     the hash."""
 
     auth: AuthStore
-    permissions: Permissions
-    passwords: Passwords
-    kind: TokenKind
+    permissions: PermissionChecker
+    hasher: PasswordHasher
+    token_config: TokenProviderConfig
     proposer: Proposer
-    reads: LinearizableReads
+    reads: LinearizableReadQueue
 
     async def log_in(self, name: str, password: str, client: object) -> bytes:
         """Check a password, and return an AuthenticateResponse with a new token. ``client`` is the
@@ -48,38 +48,40 @@ class Logins:
             EtcdError, RequestFailed: the log entry for the login was not applied.
         """
         # Otherwise, a member that lags behind would accept an old password.
-        await until_fresh(self.reads)
+        await wait_for_read_index(self.reads)
         while True:
             if not self.auth.enabled:
                 raise errors.AuthNotEnabled
-            hashed = self.auth.password_of(name)
-            if not await self.knows(name, password, client):
+            hashed = self.auth.get_password_hash(name)
+            if not await self.verify_password(name, password, client):
                 raise errors.AuthFailed
             # With simple tokens, the response to this entry contains the token. A JSON web token is
             # created below, because no other member has to know it.
             response = await self._propose_login(name)
             # The password may have been changed while it was being compared. etcd checks the auth
             # revision for the same reason.
-            if self.auth.password_of(name) == hashed:
-                token = self.kind.tokens.sign(name, self.auth.revision, self.kind.clock())
-                return response + delimited(2, token.encode()) if token else response
+            if self.auth.get_password_hash(name) == hashed:
+                token = self.token_config.tokens.sign(
+                    name, self.auth.revision, self.token_config.clock()
+                )
+                return response + encode_delimited(2, token.encode()) if token else response
             lg.info("the password was changed during the login; checking it again", user=name)
 
-    async def knows(self, name: str, password: str, client: object) -> bool:
+    async def verify_password(self, name: str, password: str, client: object) -> bool:
         """Whether this is the user's password, as far as this member knows. Raises
         errors.RequestTooManyRequests."""
-        known = await self.passwords.matches(password, self.auth.password_of(name), client)
-        if not known:
+        is_valid = await self.hasher.verify(password, self.auth.get_password_hash(name), client)
+        if not is_valid:
             lg.warn("invalid authentication was requested", user=name)
-        return known
+        return is_valid
 
     async def _propose_login(self, name: str) -> bytes:
         """Propose the entry that distributes the new token to all members."""
-        prefix = new_prefix(secrets.choice)
+        prefix = generate_token_prefix(secrets.choice)
         request = pb.InternalAuthenticateRequest(name=name, simple_token=prefix)
-        return await agreed(self.proposer, "authenticate", request)
+        return await propose_and_wait(self.proposer, "authenticate", request)
 
-    async def replace_password(
+    async def hash_request_password(
         self, kind: str, request: Any, principal: Principal, client: object
     ) -> None:
         """Replace the password in a request that creates a user or changes a password with its
@@ -91,11 +93,11 @@ class Logins:
                 hashing is expensive.
         """
         if self.auth.enabled:
-            await until_fresh(self.reads)
+            await wait_for_read_index(self.reads)
             # The permission is checked again when the entry is applied. This first check only
             # avoids unnecessary hashing.
             self.permissions.check(kind, request, principal)
-        hashed = await self.passwords.hash(request.password, client)
+        hashed = await self.hasher.hash(request.password, client)
         request.hashedPassword = base64.b64encode(hashed).decode("ascii")
         # The log is stored on the disks of all members, and in backups (Trail of Bits, 2020:
         # finding 12 in etcd).

@@ -1,6 +1,6 @@
 """What is wrong with a cluster, and what to do about it.
 
-Each rule is a pure function that takes a `Scene` and yields findings. It makes no requests, and has
+Each rule is a pure function that takes a `ClusterState` and yields findings. It makes no requests, and has
 no state or clock. This makes rules easy to test, and lets ``kvorumctl doctor`` apply them itself
 when no member can. `diagnosis` lists all rules.
 

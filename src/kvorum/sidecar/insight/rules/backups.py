@@ -6,80 +6,94 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.rules.scene import Scene
-from kvorum.sidecar.insight.rules.words import age, sentence
+from kvorum.sidecar.insight.rules.scene import ClusterState
+from kvorum.sidecar.insight.rules.words import format_age, format_as_sentence
 
-LATE: Final = 300
+LAG_WARNING_SECONDS: Final = 300
 """Seconds without a backup that count as late. Normally, the newest backup is less than 10 s
 old."""
-VERY_LATE: Final = 3600
-UNTESTED: Final = 3 * 86400
+LAG_FAILURE_SECONDS: Final = 3600
+MAX_UNTESTED_SECONDS: Final = 3 * 86400
 """Seconds since the last successful test that call for a warning. Failed tests are retried soon."""
-_LINK: Final = "#/backups"
+_DASHBOARD_LINK: Final = "#/backups"
 
 
-def reports(scene: Scene) -> list[pb.BackupReport]:
+def get_backup_reports(cluster: ClusterState) -> list[pb.BackupReport]:
     """Return the reports of all members that can take backups. The one that takes them now is
     first."""
-    found = [member.backup for member in scene.answering if member.HasField("backup")]
-    return sorted(found, key=lambda one: (not one.taking, -one.newest))
+    reports = [member.backup for member in cluster.responsive_members if member.HasField("backup")]
+    return sorted(reports, key=lambda report: (not report.taking, -report.newest))
 
 
-def behind(scene: Scene) -> float:
+def get_backup_lag_seconds(cluster: ClusterState) -> float:
     """Return how many seconds the archive is behind."""
-    return (scene.now - max(one.newest for one in reports(scene))) / 1000
+    return (cluster.now - max(report.newest for report in get_backup_reports(cluster))) / 1000
 
 
-def late(scene: Scene) -> Iterator[pb.Finding]:
+def check_backup_lag(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report that recent changes are not backed up."""
-    found = reports(scene)
+    reports = get_backup_reports(cluster)
     # Members that have just started do not know the archive's contents yet.
-    began = max((member.started for member in scene.answering), default=0)
-    if not found or scene.now - began < LATE * 1000 or behind(scene) < LATE:
+    last_started = max((member.started for member in cluster.responsive_members), default=0)
+    if (
+        not reports
+        or cluster.now - last_started < LAG_WARNING_SECONDS * 1000
+        or get_backup_lag_seconds(cluster) < LAG_WARNING_SECONDS
+    ):
         return
-    never = not any(one.newest for one in found)
-    errors = [error for one in found for error in one.errors]
+    has_no_backup = not any(report.newest for report in reports)
+    errors = [error for report in reports for error in report.errors]
     yield pb.Finding(
-        severity=pb.WARNING if behind(scene) < VERY_LATE else pb.FAILING,
-        fault="There are no backups." if never else f"Backups are {age(behind(scene))} behind.",
-        figures=sentence(errors[0]) if errors else "No member has reported an error.",
-        link=_LINK,
+        severity=pb.WARNING
+        if get_backup_lag_seconds(cluster) < LAG_FAILURE_SECONDS
+        else pb.FAILING,
+        fault="There are no backups."
+        if has_no_backup
+        else f"Backups are {format_age(get_backup_lag_seconds(cluster))} behind.",
+        figures=format_as_sentence(errors[0]) if errors else "No member has reported an error.",
+        link=_DASHBOARD_LINK,
     )
 
 
-def bad(scene: Scene) -> Iterator[pb.Finding]:
+def check_backup_restorable(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report that the newest backup cannot be read, or differs from the cluster's data."""
-    for report in reports(scene)[:1]:
+    for report in get_backup_reports(cluster)[:1]:
         if report.damage:
-            where = f" The archive is {report.archive}." if report.archive else ""
+            location = f" The archive is {report.archive}." if report.archive else ""
             yield pb.Finding(
                 severity=pb.FAILING,
                 fault="The newest backup cannot be restored.",
-                figures=sentence(report.damage) + where,
+                figures=format_as_sentence(report.damage) + location,
                 command="kvorumctl backup now",
-                link=_LINK,
+                link=_DASHBOARD_LINK,
             )
 
 
-def fact(scene: Scene) -> pb.Fact | None:
+def summarize_backups(cluster: ClusterState) -> pb.Fact | None:
     """How old is the newest backup, and has it been tested? None if Kvorum takes no backups."""
-    found = reports(scene)
-    if not found:
+    reports = get_backup_reports(cluster)
+    if not reports:
         return None
-    report = found[0]
-    severity = max((one.severity for one in (*late(scene), *bad(scene))), default=pb.SOUND)
+    report = reports[0]
+    severity = max(
+        (
+            finding.severity
+            for finding in (*check_backup_lag(cluster), *check_backup_restorable(cluster))
+        ),
+        default=pb.SOUND,
+    )
     if not report.newest:
         return pb.Fact(severity=severity, answer="No backups yet")
     detail = "not tested yet"
     if report.damage:
         detail = "cannot be restored"
     elif report.tested:
-        tested = (scene.now - report.tested) / 1000
-        which = "an earlier one was " if report.tested < report.newest else ""
-        detail = f"{which}tested {age(tested)} ago"
-        if tested > UNTESTED:
+        tested = (cluster.now - report.tested) / 1000
+        qualifier = "an earlier one was " if report.tested < report.newest else ""
+        detail = f"{qualifier}tested {format_age(tested)} ago"
+        if tested > MAX_UNTESTED_SECONDS:
             severity = max(severity, pb.WARNING)
     elif report.encrypted:
         detail = "encrypted: test it with your key"
-    old = age(max(0.0, behind(scene)))
-    return pb.Fact(severity=severity, answer=f"Last backup {old} ago", detail=detail)
+    backup_age = format_age(max(0.0, get_backup_lag_seconds(cluster)))
+    return pb.Fact(severity=severity, answer=f"Last backup {backup_age} ago", detail=detail)

@@ -7,73 +7,83 @@ from typing import Final, NamedTuple
 
 from kvorum.common.pb import insightpb as pb
 from kvorum.sidecar.insight.rules import advice
-from kvorum.sidecar.insight.rules.scene import Scene
-from kvorum.sidecar.insight.rules.words import age, listed
+from kvorum.sidecar.insight.rules.scene import ClusterState
+from kvorum.sidecar.insight.rules.words import format_age, join_names
 
-SOON: Final = 30 * 86400
+EXPIRY_WARNING_SECONDS: Final = 30 * 86400
 """Seconds before a certificate expires at which to warn. Issuing a new one can take a while."""
 
 
-class Ending(NamedTuple):
+class CertificateExpiry(NamedTuple):
     """The certificate that expires first on a member, and all uses of its file. The file name is
     empty for users who may not see it."""
 
-    ends: int
+    expires_at: int
     member: str
     file: str
     uses: list[str]
-    renews: bool
+    auto_renews: bool
 
-    def left(self, now: int) -> float:
+    def get_remaining_seconds(self, now: int) -> float:
         """Return the seconds until it expires."""
-        return (self.ends - now) / 1000
+        return (self.expires_at - now) / 1000
 
 
-def endings(scene: Scene) -> list[Ending]:
+def list_certificate_expiries(cluster: ClusterState) -> list[CertificateExpiry]:
     """Return one for each member that has certificates, the earliest first."""
-    found = []
-    for member in scene.answering:
+    expiries = []
+    for member in cluster.responsive_members:
         if member.certificates:
-            first = min(member.certificates, key=lambda one: one.ends)
-            same = (first.file, first.ends)
-            uses = [one.use for one in member.certificates if (one.file, one.ends) == same]
-            found.append(Ending(first.ends, member.name, first.file, uses, first.renews))
-    return sorted(found)
+            earliest = min(member.certificates, key=lambda cert: cert.ends)
+            key = (earliest.file, earliest.ends)
+            uses = [cert.use for cert in member.certificates if (cert.file, cert.ends) == key]
+            expiries.append(
+                CertificateExpiry(earliest.ends, member.name, earliest.file, uses, earliest.renews)
+            )
+    return sorted(expiries)
 
 
-def ends_soon(scene: Scene) -> Iterator[pb.Finding]:
-    """Report certificates that have expired, or will do so within `SOON`."""
-    for ending in endings(scene):
-        left = ending.left(scene.now)
-        if left >= SOON:
+def check_certificates_expiring_soon(cluster: ClusterState) -> Iterator[pb.Finding]:
+    """Report certificates that have expired, or will do so within `EXPIRY_WARNING_SECONDS`."""
+    for expiry in list_certificate_expiries(cluster):
+        remaining = expiry.get_remaining_seconds(cluster.now)
+        if remaining >= EXPIRY_WARNING_SECONDS:
             continue
-        name = f"A certificate on {ending.member}"
-        member = next(one for one in scene.answering if one.name == ending.member)
-        command = "" if any(use.endswith("CA") for use in ending.uses) else advice.renew(member)
-        by_hand = "Replace the file. No restart is needed."
-        step = "A restart renews it." if command or ending.renews else by_hand
+        name = f"A certificate on {expiry.member}"
+        member = next(
+            report for report in cluster.responsive_members if report.name == expiry.member
+        )
+        command = (
+            ""
+            if any(use.endswith("CA") for use in expiry.uses)
+            else advice.build_cert_renewal_command(member)
+        )
+        manual_step = "Replace the file. No restart is needed."
+        step = "A restart renews it." if command or expiry.auto_renews else manual_step
         yield pb.Finding(
-            severity=pb.WARNING if left > 0 else pb.FAILING,
-            fault=f"{name} expires in {age(left)}." if left > 0 else f"{name} has expired.",
-            figures=f"It is the {listed(ending.uses)} certificate"
-            f"{f': {ending.file}' if ending.file else ''}. {step}",
+            severity=pb.WARNING if remaining > 0 else pb.FAILING,
+            fault=f"{name} expires in {format_age(remaining)}."
+            if remaining > 0
+            else f"{name} has expired.",
+            figures=f"It is the {join_names(expiry.uses)} certificate"
+            f"{f': {expiry.file}' if expiry.file else ''}. {step}",
             command=command,
-            link=f"#/members/{ending.member}",
-            on=ending.member,
-            member=ending.member,
+            link=f"#/members/{expiry.member}",
+            on=expiry.member,
+            member=expiry.member,
             column="certificates",
         )
 
 
-def ends_later(scene: Scene) -> Iterator[pb.Finding]:
+def forecast_certificate_expiry(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report the certificate that expires next, if that is not soon."""
-    for ending in endings(scene)[:1]:
-        if ending.left(scene.now) >= SOON:
+    for expiry in list_certificate_expiries(cluster)[:1]:
+        if expiry.get_remaining_seconds(cluster.now) >= EXPIRY_WARNING_SECONDS:
             step = "Replace the file before then. No restart is needed."
             yield pb.Finding(
                 severity=pb.LATER,
-                fault=f"A certificate on {ending.member} will expire.",
-                figures="The member will renew it before then." if ending.renews else step,
-                since=ending.ends,
-                link=f"#/members/{ending.member}",
+                fault=f"A certificate on {expiry.member} will expire.",
+                figures="The member will renew it before then." if expiry.auto_renews else step,
+                since=expiry.expires_at,
+                link=f"#/members/{expiry.member}",
             )

@@ -16,119 +16,172 @@ from kvorum.sidecar.insight.rules import (
     room,
     senders,
 )
-from kvorum.sidecar.insight.rules.facts import facts
-from kvorum.sidecar.insight.rules.scene import Scene
-from kvorum.sidecar.insight.rules.stopped import explain
-from kvorum.sidecar.insight.rules.validation import is_plain
+from kvorum.sidecar.insight.rules.facts import build_health_summary
+from kvorum.sidecar.insight.rules.scene import ClusterState
+from kvorum.sidecar.insight.rules.stopped import add_exit_reasons_to_findings
+from kvorum.sidecar.insight.rules.validation import is_safe_name
 
 
-class Rule(NamedTuple):
-    """A rule. ``after`` is the text that is shown when the problem has been resolved."""
+class DiagnosticRule(NamedTuple):
+    """A rule. ``resolved_text`` is the text that is shown when the problem has been resolved."""
 
     name: str
-    look: Callable[[Scene], Iterator[pb.Finding]]
-    after: str
+    check: Callable[[ClusterState], Iterator[pb.Finding]]
+    resolved_text: str
 
 
 RULES: Final = (
-    Rule("no-majority", quorum.no_majority, "Writes work again."),
-    Rule("no-leader", quorum.no_leader, "The cluster has a leader again."),
-    Rule("corrupt", room.corrupt, "The CORRUPT alarm was cleared."),
-    Rule("diverged", integrity.diverged, "The members have the same data again."),
-    Rule("damaged-records", integrity.damaged_records, "{member} has no damaged records any more."),
-    Rule("full", room.full, "Writes work again: the database has free space."),
-    Rule("stray-alarm", quorum.stray_alarm, "The leftover alarm was cleared."),
-    Rule("slow-disk", odd.slow_disk, "{member}'s disk is fast again."),
-    Rule("damaged-disk", odd.damaged_disk, "No more damage has been found since {member} started."),
-    Rule("replaced", integrity.replaced, "{member} has needed no repair for a day."),
-    Rule("not-yet-valid", links.too_early, "{member} is no longer affected by a wrong clock."),
-    Rule("cut-off", links.cut_off, "{member} is no longer cut off."),
-    Rule("link", links.broken, "The members can connect to {member} again."),
-    Rule("silent", quorum.silent, "{member} is responding again."),
-    Rule("behind", odd.behind, "{member} has caught up."),
-    Rule("slow-calls", odd.slow_calls, "Requests to {member} are fast again."),
-    Rule("flood", senders.flood, "Traffic from {address} is back to normal."),
-    Rule("busy", odd.busy, "{member} is no longer at its CPU limit."),
-    Rule("low-disk", room.low_disk, "{member}'s disk has enough free space again."),
-    Rule("disk-filling", room.disk_filling, "{member}'s disk is no longer filling up."),
-    Rule("nearly-full", room.nearly_full, "The database has enough free space again."),
-    Rule("backup-bad", backups.bad, "The newest backup can be restored."),
-    Rule("backup-late", backups.late, "Backups are up to date again."),
-    Rule("certificate", certificates.ends_soon, "The certificate on {member} was replaced."),
-    Rule("clock", odd.clock, "{member}'s clock is correct again."),
-    Rule("version", odd.version, "{member} now runs the same release as the others."),
-    Rule("even", quorum.even, "The number of voting members is odd again."),
-    Rule("learner", quorum.learner, "{member} is now a voting member."),
-    Rule("growing", room.growing, ""),
-    Rule("certificate-later", certificates.ends_later, ""),
+    DiagnosticRule("no-majority", quorum.check_quorum_lost, "Writes work again."),
+    DiagnosticRule("no-leader", quorum.check_no_leader, "The cluster has a leader again."),
+    DiagnosticRule("corrupt", room.check_corrupt_alarm, "The CORRUPT alarm was cleared."),
+    DiagnosticRule(
+        "diverged", integrity.check_data_divergence, "The members have the same data again."
+    ),
+    DiagnosticRule(
+        "damaged-records",
+        integrity.check_corrupt_records,
+        "{member} has no damaged records any more.",
+    ),
+    DiagnosticRule(
+        "full", room.check_nospace_alarm, "Writes work again: the database has free space."
+    ),
+    DiagnosticRule("stray-alarm", quorum.check_orphaned_alarms, "The leftover alarm was cleared."),
+    DiagnosticRule("slow-disk", odd.check_slow_disks, "{member}'s disk is fast again."),
+    DiagnosticRule(
+        "damaged-disk",
+        odd.check_disk_corruption,
+        "No more damage has been found since {member} started.",
+    ),
+    DiagnosticRule(
+        "replaced", integrity.check_recent_repairs, "{member} has needed no repair for a day."
+    ),
+    DiagnosticRule(
+        "not-yet-valid",
+        links.check_certificates_not_yet_valid,
+        "{member} is no longer affected by a wrong clock.",
+    ),
+    DiagnosticRule("cut-off", links.check_isolated_members, "{member} is no longer cut off."),
+    DiagnosticRule("link", links.check_broken_links, "The members can connect to {member} again."),
+    DiagnosticRule("silent", quorum.check_unresponsive_members, "{member} is responding again."),
+    DiagnosticRule("behind", odd.check_replication_lag, "{member} has caught up."),
+    DiagnosticRule("slow-calls", odd.check_slow_requests, "Requests to {member} are fast again."),
+    DiagnosticRule(
+        "flood", senders.check_flooding_clients, "Traffic from {address} is back to normal."
+    ),
+    DiagnosticRule("busy", odd.check_cpu_saturation, "{member} is no longer at its CPU limit."),
+    DiagnosticRule(
+        "low-disk", room.check_low_disk_space, "{member}'s disk has enough free space again."
+    ),
+    DiagnosticRule(
+        "disk-filling", room.check_disk_filling, "{member}'s disk is no longer filling up."
+    ),
+    DiagnosticRule(
+        "nearly-full", room.check_database_nearly_full, "The database has enough free space again."
+    ),
+    DiagnosticRule(
+        "backup-bad", backups.check_backup_restorable, "The newest backup can be restored."
+    ),
+    DiagnosticRule("backup-late", backups.check_backup_lag, "Backups are up to date again."),
+    DiagnosticRule(
+        "certificate",
+        certificates.check_certificates_expiring_soon,
+        "The certificate on {member} was replaced.",
+    ),
+    DiagnosticRule("clock", odd.check_clock_skew, "{member}'s clock is correct again."),
+    DiagnosticRule(
+        "version", odd.check_version_mismatch, "{member} now runs the same release as the others."
+    ),
+    DiagnosticRule(
+        "even", quorum.check_even_voter_count, "The number of voting members is odd again."
+    ),
+    DiagnosticRule("learner", quorum.check_unpromoted_learners, "{member} is now a voting member."),
+    DiagnosticRule("growing", room.forecast_database_full, ""),
+    DiagnosticRule("certificate-later", certificates.forecast_certificate_expiry, ""),
 )
 """Findings of equal severity are shown in this order."""
 
-AFTER: Final = {rule.name: rule.after for rule in RULES}
-_AFTER_ALL: Final = {"slow-disk": "The disks are fast again."}
+RESOLVED_TEXTS: Final = {rule.name: rule.resolved_text for rule in RULES}
+_CLUSTER_WIDE_RESOLVED_TEXTS: Final = {"slow-disk": "The disks are fast again."}
 """The texts for resolved findings that were about all members, and so name none."""
 
 
-def diagnose(scene: Scene) -> pb.DiagnoseResponse:
+def diagnose_cluster(cluster: ClusterState) -> pb.DiagnoseResponse:
     """Apply all rules to a scene."""
-    found = []
+    findings = []
     for rule in RULES:
-        for finding in rule.look(scene):
+        for finding in rule.check(cluster):
             finding.rule = rule.name
-            found.append(finding)
-    found = links.without_symptoms(found, scene)
-    explain(found, scene.members)
-    found.sort(key=lambda one: -one.severity)
+            findings.append(finding)
+    findings = links.drop_findings_caused_by_clock_skew(findings, cluster)
+    add_exit_reasons_to_findings(findings, cluster.members)
+    findings.sort(key=lambda finding: -finding.severity)
     return pb.DiagnoseResponse(
-        facts=facts(scene),
-        findings=[one for one in found if one.severity != pb.LATER],
-        next=sorted((one for one in found if one.severity == pb.LATER), key=_first_first),
+        facts=build_health_summary(cluster),
+        findings=[finding for finding in findings if finding.severity != pb.LATER],
+        next=sorted(
+            (finding for finding in findings if finding.severity == pb.LATER),
+            key=_get_date_sort_key,
+        ),
         checks=len(RULES),
-        members=scene.members,
+        members=cluster.members,
     )
 
 
-def diagnose_with_evidence(scene: Scene) -> pb.DiagnoseResponse:
+def diagnose_with_evidence(cluster: ClusterState) -> pb.DiagnoseResponse:
     """Return a diagnosis that includes the whole scene, so that the rules can be applied again."""
-    found = diagnose(scene)
-    _, now, revision, traffic, usual, space = scene
-    found.evidence.CopyFrom(
-        pb.Evidence(now=now, revision=revision, traffic=traffic, usual=usual, space=space)
+    response = diagnose_cluster(cluster)
+    _, now, revision, traffic, baseline, space = cluster
+    response.evidence.CopyFrom(
+        pb.Evidence(now=now, revision=revision, traffic=traffic, usual=baseline, space=space)
     )
-    return found
+    return response
 
 
-def revised(earlier: pb.DiagnoseResponse, scene: Scene) -> pb.DiagnoseResponse:
+def rerun_diagnosis(earlier: pb.DiagnoseResponse, cluster: ClusterState) -> pb.DiagnoseResponse:
     """Apply all rules to a scene, and add what only a member's ``earlier`` diagnosis knows: since
     when a problem exists, and which ones have just been resolved. Only its names are used."""
-    found = diagnose(scene)
-    found.header.CopyFrom(earlier.header)
-    started = {identity(one): one.since for one in earlier.findings if one.HasField("since")}
-    for finding in found.findings:
-        if identity(finding) in started:
-            finding.since = started[identity(finding)]
-    current = {(one.rule, one.member) for one in found.findings}
-    for one in earlier.findings:
-        if not (one.HasField("ended") and one.rule in AFTER) or (one.rule, one.member) in current:
+    response = diagnose_cluster(cluster)
+    response.header.CopyFrom(earlier.header)
+    start_times = {
+        get_finding_key(finding): finding.since
+        for finding in earlier.findings
+        if finding.HasField("since")
+    }
+    for finding in response.findings:
+        if get_finding_key(finding) in start_times:
+            finding.since = start_times[get_finding_key(finding)]
+    current = {(finding.rule, finding.member) for finding in response.findings}
+    for old_finding in earlier.findings:
+        if (
+            not (old_finding.HasField("ended") and old_finding.rule in RESOLVED_TEXTS)
+            or (old_finding.rule, old_finding.member) in current
+        ):
             continue
-        if all(map(is_plain, (one.member, one.user, one.address))):
-            named = pb.Finding(rule=one.rule, member=one.member, user=one.user, address=one.address)
-            found.findings.append(resolved(named, one.ended))
-    return found
+        if all(map(is_safe_name, (old_finding.member, old_finding.user, old_finding.address))):
+            stripped = pb.Finding(
+                rule=old_finding.rule,
+                member=old_finding.member,
+                user=old_finding.user,
+                address=old_finding.address,
+            )
+            response.findings.append(make_resolved_finding(stripped, old_finding.ended))
+    return response
 
 
-def identity(finding: pb.Finding) -> tuple[object, ...]:
+def get_finding_key(finding: pb.Finding) -> tuple[object, ...]:
     """Return the parts of a finding that stay the same while the problem lasts."""
-    what = (finding.rule, finding.member, finding.column)
-    return *what, finding.user, finding.address, finding.prefix
+    subject = (finding.rule, finding.member, finding.column)
+    return *subject, finding.user, finding.address, finding.prefix
 
 
-def resolved(finding: pb.Finding, now: int) -> pb.Finding:
+def make_resolved_finding(finding: pb.Finding, now: int) -> pb.Finding:
     """Return the finding that reports the end of a problem at the time ``now``."""
     names = {"member": finding.member, "address": finding.address or finding.user}
-    text = AFTER[finding.rule]
+    text = RESOLVED_TEXTS[finding.rule]
     if any(f"{{{field}}}" in text and not name for field, name in names.items()):
-        text = _AFTER_ALL.get(finding.rule, f"Resolved: {finding.fault or finding.rule}")
+        text = _CLUSTER_WIDE_RESOLVED_TEXTS.get(
+            finding.rule, f"Resolved: {finding.fault or finding.rule}"
+        )
     else:
         text = text.format_map(names)
     return pb.Finding(
@@ -143,6 +196,6 @@ def resolved(finding: pb.Finding, now: int) -> pb.Finding:
     )
 
 
-def _first_first(finding: pb.Finding) -> float:
+def _get_date_sort_key(finding: pb.Finding) -> float:
     """Sort by date, and put findings without a date last."""
     return finding.since if finding.HasField("since") else float("inf")

@@ -7,14 +7,14 @@ from typing import Final
 
 from kvorum.common.pb import insightpb as pb
 from kvorum.sidecar.insight.rules import advice
-from kvorum.sidecar.insight.rules.room import DAY, corrupt_ids
-from kvorum.sidecar.insight.rules.scene import Scene
-from kvorum.sidecar.insight.rules.words import age, listed
+from kvorum.sidecar.insight.rules.room import SECONDS_PER_DAY, get_corrupt_alarm_member_ids
+from kvorum.sidecar.insight.rules.scene import ClusterState
+from kvorum.sidecar.insight.rules.words import format_age, join_names
 
-RECENT_SECONDS: Final = 60
+MAX_COMPARISON_AGE_SECONDS: Final = 60
 """Kvorum members compare themselves every few seconds, so an older agreement is out of date."""
 
-_REPLACED: Final = {
+_REPAIR_TEXTS: Final = {
     pb.Integrity.DAMAGED_DATABASE: (
         "{name}'s database was damaged.",
         "It was replaced, and no data was lost. Check the disk (see `dmesg`).",
@@ -31,39 +31,45 @@ _REPLACED: Final = {
 }
 
 
-def fact(scene: Scene) -> pb.Fact | None:
+def summarize_data_consistency(cluster: ClusterState) -> pb.Fact | None:
     """Do all members have the same data?"""
-    known = [member.integrity for member in scene.answering if member.HasField("integrity")]
-    if len(scene.members) < 2 or not known:
+    reports = [
+        member.integrity for member in cluster.responsive_members if member.HasField("integrity")
+    ]
+    if len(cluster.members) < 2 or not reports:
         return None
-    agreed = max(one.agreed for one in known)
-    ago = f"{age(max(1.0, (scene.now - agreed) / 1000))} ago"
-    if scene.diverged or corrupt_ids(scene):
-        detail = f"they last agreed {ago}" if agreed else ""
+    agreed_at = max(report.agreed for report in reports)
+    ago = f"{format_age(max(1.0, (cluster.now - agreed_at) / 1000))} ago"
+    if cluster.diverged_members or get_corrupt_alarm_member_ids(cluster):
+        detail = f"they last agreed {ago}" if agreed_at else ""
         return pb.Fact(severity=pb.FAILING, answer="Members have different data", detail=detail)
-    if not agreed:
+    if not agreed_at:
         return pb.Fact(severity=pb.UNKNOWN, answer="Members have not been compared yet")
     # etcd members are only compared by scrubs.
-    limit = RECENT_SECONDS if len(known) == len(scene.answering) else 2 * DAY
-    if scene.now - agreed > 1000 * limit:
+    limit = (
+        MAX_COMPARISON_AGE_SECONDS
+        if len(reports) == len(cluster.responsive_members)
+        else 2 * SECONDS_PER_DAY
+    )
+    if cluster.now - agreed_at > 1000 * limit:
         detail = f"they last agreed {ago}"
         return pb.Fact(severity=pb.UNKNOWN, answer="Members cannot be compared", detail=detail)
     return pb.Fact(answer="Members have the same data", detail=f"compared {ago}")
 
 
-def diverged(scene: Scene) -> Iterator[pb.Finding]:
+def check_data_divergence(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report members that differ from the others, unless a CORRUPT alarm says so already."""
-    alarmed = corrupt_ids(scene)
-    disputed = [member.name for member in scene.diverged if member.integrity.disputed]
+    alarmed = get_corrupt_alarm_member_ids(cluster)
+    disputed = [member.name for member in cluster.diverged_members if member.integrity.disputed]
     if disputed and not alarmed:
         yield pb.Finding(
             severity=pb.FAILING,
             fault="The members' data differs, and no majority has the same data.",
-            figures=f"Requests for keys are refused on {listed(disputed)}. If a member is down,"
+            figures=f"Requests for keys are refused on {join_names(disputed)}. If a member is down,"
             " start it, so that it can decide who is right.",
             command="kvorumctl endpoint hashkv --cluster",
         )
-    for member in scene.diverged:
+    for member in cluster.diverged_members:
         # The finding about a stopped member has its own reason and command.
         if member.integrity.disputed or member.id in alarmed or member.HasField("last_words"):
             continue
@@ -75,13 +81,13 @@ def diverged(scene: Scene) -> Iterator[pb.Finding]:
             if is_etcd
             else "It stops serving, and copies the database of another member.",
             member=member.name,
-            command=advice.replace(member) if is_etcd else "",
+            command=advice.build_replace_command(member) if is_etcd else "",
         )
 
 
-def damaged_records(scene: Scene) -> Iterator[pb.Finding]:
+def check_corrupt_records(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report records that no other member has sent a copy of."""
-    for member in scene.answering:
+    for member in cluster.responsive_members:
         count = member.integrity.damaged
         if not count:
             continue
@@ -89,8 +95,8 @@ def damaged_records(scene: Scene) -> Iterator[pb.Finding]:
         if member.integrity.blocked:
             effect = "It needs one of them for the next write, and refuses requests until then."
         step = "Write these keys again and compact the history, or restore a backup."
-        if scene.silent:
-            step = f"Start {listed(one.name for one in scene.silent)}, which may have a copy."
+        if cluster.unresponsive_members:
+            step = f"Start {join_names(report.name for report in cluster.unresponsive_members)}, which may have a copy."
         yield pb.Finding(
             severity=pb.FAILING,
             fault=f"{member.name} has {count:,} damaged record{'' if count == 1 else 's'}.",
@@ -99,16 +105,19 @@ def damaged_records(scene: Scene) -> Iterator[pb.Finding]:
         )
 
 
-def replaced(scene: Scene) -> Iterator[pb.Finding]:
+def check_recent_repairs(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report members that have replaced their database or their log within the last day."""
-    for member in scene.answering:
+    for member in cluster.responsive_members:
         integrity = member.integrity
-        if integrity.last_fault in _REPLACED and scene.now - integrity.last_repair < 1000 * DAY:
-            fault, figures = _REPLACED[integrity.last_fault]
+        if (
+            integrity.last_fault in _REPAIR_TEXTS
+            and cluster.now - integrity.last_repair < 1000 * SECONDS_PER_DAY
+        ):
+            fault, details = _REPAIR_TEXTS[integrity.last_fault]
             yield pb.Finding(
                 severity=pb.WARNING,
                 fault=fault.format(name=member.name),
-                figures=figures,
+                figures=details,
                 since=integrity.last_repair,
                 member=member.name,
             )

@@ -5,6 +5,6 @@ from __future__ import annotations
 
 from typing import Final
 
-SLOW_SYNC: Final = 0.1
+SLOW_FSYNC_SECONDS: Final = 0.1
 """Log syncs that take at least this long, in seconds, count as slow. Typical cloud disks take 5 to
 20 ms."""

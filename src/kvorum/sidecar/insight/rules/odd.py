@@ -8,51 +8,67 @@ from typing import Final
 
 from kvorum.common.pb import insightpb as pb
 from kvorum.sidecar.insight.rules import advice
-from kvorum.sidecar.insight.rules.limits import SLOW_SYNC
-from kvorum.sidecar.insight.rules.scene import Scene
-from kvorum.sidecar.insight.rules.words import listed, middle, percent, seconds
+from kvorum.sidecar.insight.rules.limits import SLOW_FSYNC_SECONDS
+from kvorum.sidecar.insight.rules.scene import ClusterState
+from kvorum.sidecar.insight.rules.words import (
+    format_duration,
+    format_percent,
+    join_names,
+    median_low,
+)
 
-ODD: Final = 4
+OUTLIER_FACTOR: Final = 4
 """A member stands out if its value is at least this many times the others' value."""
-SLOW_CALL: Final = 1.0
+SLOW_CALL_SECONDS: Final = 1.0
 """Seconds. Users notice such a delay, and clients start to retry."""
-CLOCK: Final = 1.0
+MAX_CLOCK_SKEW_SECONDS: Final = 1.0
 """Maximum difference between clocks, in seconds, as in etcd."""
-BUSY: Final = 0.95
+BUSY_CPU_FRACTION: Final = 0.95
 """Share of one CPU core at which a member counts as busy. Its event loop cannot use more than
 one."""
-_NAMED: Final = 2
+_MAX_LISTED_NAMES: Final = 2
 """Maximum number of other members that are listed by name."""
 
 
-_NORMAL: Final = "; less than 20\xa0ms is normal"
+_NORMAL_LATENCY_HINT: Final = "; less than 20\xa0ms is normal"
 
 
-def slow_disk(scene: Scene) -> Iterator[pb.Finding]:
+def check_slow_disks(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report disks on which log syncs are slow: those of single members, or all of them."""
-    known = [member for member in scene.answering if member.HasField("sync_p99")]
-    slow = [member for member in known if member.sync_p99 >= SLOW_SYNC]
-    quick = [member for member in known if member.sync_p99 < SLOW_SYNC]
-    if len(slow) > 1 and len(slow) == len(scene.answering):
+    measured = [member for member in cluster.responsive_members if member.HasField("sync_p99")]
+    slow = [member for member in measured if member.sync_p99 >= SLOW_FSYNC_SECONDS]
+    fast = [member for member in measured if member.sync_p99 < SLOW_FSYNC_SECONDS]
+    if len(slow) > 1 and len(slow) == len(cluster.responsive_members):
         worst = max(slow, key=lambda member: member.sync_p99)
-        finding = _slow(scene, worst, "All disks are slow.", _NORMAL)
+        finding = _make_slow_disk_finding(
+            cluster, worst, "All disks are slow.", _NORMAL_LATENCY_HINT
+        )
         finding.link, finding.member = "#/members", ""
         yield finding
         return
-    usual = middle([member.sync_p99 for member in quick]) if quick else 0.0
+    baseline = median_low([member.sync_p99 for member in fast]) if fast else 0.0
     for member in slow:
         # If the other disks are nearly as slow, replacing the machine would hardly help.
-        if member.sync_p99 >= ODD * usual:
-            than = f", compared to {seconds(usual)} on {_names(quick)}" if quick else _NORMAL
-            finding = _slow(scene, member, f"{member.name}'s disk is slow.", than)
-            finding.command, finding.on = advice.replace(member), advice.inviter(scene.members)
+        if member.sync_p99 >= OUTLIER_FACTOR * baseline:
+            comparison = (
+                f", compared to {format_duration(baseline)} on {_format_member_names(fast)}"
+                if fast
+                else _NORMAL_LATENCY_HINT
+            )
+            finding = _make_slow_disk_finding(
+                cluster, member, f"{member.name}'s disk is slow.", comparison
+            )
+            finding.command, finding.on = (
+                advice.build_replace_command(member),
+                advice.find_join_token_issuer(cluster.members),
+            )
             yield finding
 
 
-def damaged_disk(scene: Scene) -> Iterator[pb.Finding]:
+def check_disk_corruption(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report disks that have changed or lost records. The records were replaced, but a disk that
     has done this once will do it again."""
-    for member in scene.answering:
+    for member in cluster.responsive_members:
         if member.repaired:
             records = "record was" if member.repaired == 1 else "records were"
             yield pb.Finding(
@@ -60,50 +76,62 @@ def damaged_disk(scene: Scene) -> Iterator[pb.Finding]:
                 fault=f"{member.name}'s disk damages data.",
                 figures=f"{member.repaired:,} {records} repaired with the other members' copies.",
                 member=member.name,
-                command=advice.replace(member),
-                on=advice.inviter(scene.members),
+                command=advice.build_replace_command(member),
+                on=advice.find_join_token_issuer(cluster.members),
             )
 
 
-def _slow(scene: Scene, member: pb.MemberReport, fault: str, usual: str) -> pb.Finding:
-    minutes = slow_minutes(member.sync_history)
+def _make_slow_disk_finding(
+    cluster: ClusterState, member: pb.MemberReport, fault: str, comparison: str
+) -> pb.Finding:
+    minutes = count_slow_disk_minutes(member.sync_history)
     return pb.Finding(
         # If only some syncs are slow, most requests are still fast.
-        severity=pb.FAILING if member.sync_p50 >= SLOW_SYNC else pb.WARNING,
+        severity=pb.FAILING if member.sync_p50 >= SLOW_FSYNC_SECONDS else pb.WARNING,
         fault=fault,
-        figures=f"Log sync p99 is {seconds(member.sync_p99)}{usual}.",
-        since=scene.now - 60_000 * minutes if minutes else None,
+        figures=f"Log sync p99 is {format_duration(member.sync_p99)}{comparison}.",
+        since=cluster.now - 60_000 * minutes if minutes else None,
         member=member.name,
         column="sync_p99",
     )
 
 
-def slow_minutes(history: Sequence[float]) -> int:
+def count_slow_disk_minutes(history: Sequence[float]) -> int:
     """Return for how many minutes a disk has been slow, not counting the current minute."""
     minutes = 0
     for value in reversed(history[:-1]):
-        if value < SLOW_SYNC:
+        if value < SLOW_FSYNC_SECONDS:
             break
         minutes += 1
     return minutes
 
 
-def _names(others: Sequence[pb.MemberReport]) -> str:
-    return listed(one.name for one in others) if len(others) <= _NAMED else "the others"
+def _format_member_names(others: Sequence[pb.MemberReport]) -> str:
+    return (
+        join_names(peer.name for peer in others)
+        if len(others) <= _MAX_LISTED_NAMES
+        else "the others"
+    )
 
 
-def slow_calls(scene: Scene) -> Iterator[pb.Finding]:
+def check_slow_requests(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report members that are slow to respond to clients."""
-    for member in scene.answering:
-        if member.call_p99 < SLOW_CALL:
+    for member in cluster.responsive_members:
+        if member.call_p99 < SLOW_CALL_SECONDS:
             continue
-        others = [one for one in scene.others(member) if one.HasField("call_p99")]
-        usual = middle([one.call_p99 for one in others]) if others else 0.0
-        than = f", compared to {seconds(usual)} on {_names(others)}" if others else ""
+        others = [
+            peer for peer in cluster.get_responsive_peers(member) if peer.HasField("call_p99")
+        ]
+        baseline = median_low([peer.call_p99 for peer in others]) if others else 0.0
+        comparison = (
+            f", compared to {format_duration(baseline)} on {_format_member_names(others)}"
+            if others
+            else ""
+        )
         yield pb.Finding(
             severity=pb.WARNING,
             fault=f"Requests to {member.name} are slow.",
-            figures=f"Their p99 latency is {seconds(member.call_p99)}{than}. Resolve any other"
+            figures=f"Their p99 latency is {format_duration(member.call_p99)}{comparison}. Resolve any other"
             " problems first. If there are none, run `kvorumctl top` to find the clients that cause"
             f" the load, and check whether other programs keep {member.name}'s machine busy.",
             link="#/traffic",
@@ -112,36 +140,36 @@ def slow_calls(scene: Scene) -> Iterator[pb.Finding]:
         )
 
 
-def behind(scene: Scene) -> Iterator[pb.Finding]:
+def check_replication_lag(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report members that do not keep up with the others."""
-    for member in scene.answering:
-        if scene.lags(member):
-            slow = member.sync_p99 >= SLOW_SYNC
-            why = "Its disk is slow." if slow else "It will catch up if it is fast enough."
+    for member in cluster.responsive_members:
+        if cluster.is_lagging(member):
+            slow = member.sync_p99 >= SLOW_FSYNC_SECONDS
+            reason = "Its disk is slow." if slow else "It will catch up if it is fast enough."
             yield pb.Finding(
                 severity=pb.WARNING,
                 fault=f"{member.name} is {member.behind:,} log entries behind.",
-                figures=why,
+                figures=reason,
                 link=f"#/members/{member.name}",
                 member=member.name,
                 column="behind",
             )
 
 
-def clock(scene: Scene) -> Iterator[pb.Finding]:
+def check_clock_skew(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report clocks that differ from the others. A wrong clock can cause valid tokens and
     certificates to be rejected, and makes logs misleading."""
-    known = [member for member in scene.answering if member.HasField("clock_offset")]
+    measured = [member for member in cluster.responsive_members if member.HasField("clock_offset")]
     # Offsets are relative to the clock of the member that was asked, which may itself be wrong.
-    usual = middle([member.clock_offset for member in known]) if known else 0.0
-    for member in known:
-        differs = member.clock_offset - usual
-        if abs(differs) >= CLOCK:
-            way = "ahead of" if differs > 0 else "behind"
+    baseline = median_low([member.clock_offset for member in measured]) if measured else 0.0
+    for member in measured:
+        skew = member.clock_offset - baseline
+        if abs(skew) >= MAX_CLOCK_SKEW_SECONDS:
+            direction = "ahead of" if skew > 0 else "behind"
             yield pb.Finding(
                 severity=pb.WARNING,
                 fault=f"{member.name}'s clock is wrong.",
-                figures=f"It is {seconds(abs(differs))} {way} the other members' clocks.",
+                figures=f"It is {format_duration(abs(skew))} {direction} the other members' clocks.",
                 command="timedatectl set-ntp true",
                 on=member.name,
                 member=member.name,
@@ -149,14 +177,14 @@ def clock(scene: Scene) -> Iterator[pb.Finding]:
             )
 
 
-def busy(scene: Scene) -> Iterator[pb.Finding]:
+def check_cpu_saturation(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report members that use a whole CPU core."""
-    for member in scene.answering:
-        if member.cpu >= BUSY:
+    for member in cluster.responsive_members:
+        if member.cpu >= BUSY_CPU_FRACTION:
             yield pb.Finding(
                 severity=pb.WARNING,
                 fault=f"{member.name} is at its CPU limit.",
-                figures=f"It is using {percent(member.cpu)} of one core to serve"
+                figures=f"It is using {format_percent(member.cpu)} of one core to serve"
                 f" {member.calls:,.0f} requests per second.",
                 link="#/traffic",
                 member=member.name,
@@ -164,28 +192,32 @@ def busy(scene: Scene) -> Iterator[pb.Finding]:
             )
 
 
-def version(scene: Scene) -> Iterator[pb.Finding]:
+def check_version_mismatch(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report members that run a different release than the others."""
-    runs = {member.name: _release(member) for member in scene.answering if member.release}
-    if len(set(runs.values())) < 2:
+    releases = {
+        member.name: _format_release(member)
+        for member in cluster.responsive_members
+        if member.release
+    }
+    if len(set(releases.values())) < 2:
         return
-    counts = Counter(runs.values())
+    counts = Counter(releases.values())
     # If two releases are equally frequent, an upgrade to the newer one is probably under way.
-    usual = max(counts, key=lambda release: (counts[release], release))
-    those = [name for name, release in runs.items() if release == usual]
-    for name, release in runs.items():
-        if release != usual:
+    most_common = max(counts, key=lambda release: (counts[release], release))
+    majority_names = [name for name, release in releases.items() if release == most_common]
+    for name, release in releases.items():
+        if release != most_common:
             yield pb.Finding(
                 severity=pb.WARNING,
                 fault=f"{name} runs a different release.",
-                figures=f"It runs {release}, but {listed(those)}"
-                f" {'runs' if len(those) == 1 else 'run'} {usual}.",
+                figures=f"It runs {release}, but {join_names(majority_names)}"
+                f" {'runs' if len(majority_names) == 1 else 'run'} {most_common}.",
                 link=f"#/members/{name}",
                 member=name,
                 column="version",
             )
 
 
-def _release(member: pb.MemberReport) -> str:
+def _format_release(member: pb.MemberReport) -> str:
     """Return a release such as ``kvorum 0.9.2``. For etcd, ``release`` has no version number."""
     return f"etcd {member.version}" if member.release == "etcd" else member.release

@@ -8,158 +8,179 @@ from typing import Final
 from kvorum.common.pb import insightpb as pb
 from kvorum.sidecar.insight.rules.advice import (
     NEVER_STARTED,
-    explain,
-    grow,
-    inviter,
-    machine,
-    remedy,
-    resuming,
+    build_recovery_command,
+    explain_recovery_command,
+    explain_resume_command,
+    find_join_token_issuer,
+    get_command_host,
+    suggest_add_voter_step,
 )
-from kvorum.sidecar.insight.rules.scene import Scene, Writability
-from kvorum.sidecar.insight.rules.words import is_or_are, listed, members, number, sentence
+from kvorum.sidecar.insight.rules.scene import ClusterState, WriteAvailability
+from kvorum.sidecar.insight.rules.words import (
+    format_as_sentence,
+    format_member_count,
+    is_or_are,
+    join_names,
+    spell_number,
+)
 
-LEARNING_SECONDS: Final = 600
+PROMOTION_OVERDUE_SECONDS: Final = 600
 """Seconds after which a learner that has copied all data should have been promoted."""
 
 
-def no_majority(scene: Scene) -> Iterator[pb.Finding]:
+def check_quorum_lost(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report that the cluster has lost its majority, and which members to start."""
     # A member that is still the leader has had a majority within the last election timeout.
-    is_sure = scene.writes is Writability.REFUSED
-    if scene.has_majority or not scene.voters or (scene.leader and not is_sure):
+    is_confirmed = cluster.write_availability is WriteAvailability.REFUSED
+    if cluster.has_majority or not cluster.voters or (cluster.leader and not is_confirmed):
         return
-    missing = [member for member in scene.voters if member.silence]
-    needed = scene.majority - len(scene.present)
+    missing = [member for member in cluster.voters if member.silence]
+    needed = cluster.quorum_size - len(cluster.responsive_voters)
     names = [member.name for member in missing]
-    who = listed(names, "or" if needed == 1 else "and")
+    to_start = join_names(names, "or" if needed == 1 else "and")
     if 1 < needed < len(missing):
-        who = f"{number(needed)} of {who}"
+        to_start = f"{spell_number(needed)} of {to_start}"
     # The member that was lost last is the most likely to start again.
     last = max(missing, key=lambda member: member.last_heard)
     fault = "The cluster has lost its majority, so writes are refused."
-    figures = f"Start {who} again. Writes then resume within seconds."
-    if not is_sure and scene.present:
-        here = listed(member.name for member in scene.present)
-        fault = f"{here} cannot reach {listed(names)}."
-        figures = (
-            f"Either they are down, or {here} {is_or_are(len(scene.present))} cut off while the"
-            f" cluster works. To find out, run kvorumctl doctor on {listed(names, 'or')}."
+    details = f"Start {to_start} again. Writes then resume within seconds."
+    if not is_confirmed and cluster.responsive_voters:
+        responsive_names = join_names(member.name for member in cluster.responsive_voters)
+        fault = f"{responsive_names} cannot reach {join_names(names)}."
+        details = (
+            f"Either they are down, or {responsive_names} {is_or_are(len(cluster.responsive_voters))} cut off while the"
+            f" cluster works. To find out, run kvorumctl doctor on {join_names(names, 'or')}."
         )
-    elif not is_sure:
+    elif not is_confirmed:
         fault = "No member can be reached from this machine."
-        figures = "Either the members are down, or this machine is cut off from them."
-    command = remedy(last, scene.members)
-    if not is_sure:  # otherwise, `silent` explains the command
-        figures += resuming(command)
+        details = "Either the members are down, or this machine is cut off from them."
+    command = build_recovery_command(last, cluster.members)
+    if not is_confirmed:  # otherwise, `check_unresponsive_members` explains the command
+        details += explain_resume_command(command)
     yield pb.Finding(
         severity=pb.FAILING,
         fault=fault,
-        figures=figures,
-        since=lost_at(scene) or None,
+        figures=details,
+        since=get_quorum_loss_time(cluster) or None,
         command=command,
-        on=machine(last),
+        on=get_command_host(last),
         member=last.name,
         column="state",
     )
-    survivors = [member for member in scene.witnesses if not member.learner]
+    survivors = [member for member in cluster.reporting_members if not member.learner]
     if survivors:
-        yield _rebuild(survivors, names)
+        yield _make_force_new_cluster_finding(survivors, names)
 
 
-def _rebuild(survivors: list[pb.MemberReport], lost: list[str]) -> pb.Finding:
+def _make_force_new_cluster_finding(
+    survivors: list[pb.MemberReport], lost: list[str]
+) -> pb.Finding:
     """Describe the last resort. It has no command, because it must not be pasted unread."""
     # As in an election, the log with the later last entry has everything that the other one has
     # committed (Raft paper, section 5.4.1).
     best = max(survivors, key=lambda member: (member.log_term, member.log_index))
-    why = ", which has the most recent log" if len(survivors) > 1 else ""
-    those = "that machine is" if len(lost) == 1 else "those machines are"
+    reason = ", which has the most recent log" if len(survivors) > 1 else ""
+    subject = "that machine is" if len(lost) == 1 else "those machines are"
     return pb.Finding(
         severity=pb.WARNING,
-        fault=f"Only if {listed(lost)} {is_or_are(len(lost))} permanently lost, rebuild the cluster"
-        f" from {best.name}{why}.",
-        figures=f"First confirm that {those} switched off and will stay off, or you will have two"
+        fault=f"Only if {join_names(lost)} {is_or_are(len(lost))} permanently lost, rebuild the cluster"
+        f" from {best.name}{reason}.",
+        figures=f"First confirm that {subject} switched off and will stay off, or you will have two"
         f" clusters with different data. Then stop all members, start {best.name} once with"
         " --force-new-cluster, and add new members. The latest writes may be lost.",
     )
 
 
-def lost_at(scene: Scene) -> int:
+def get_quorum_loss_time(cluster: ClusterState) -> int:
     """Return when the cluster lost its majority, or 0 if that is unknown."""
-    heard = sorted(member.last_heard for member in scene.voters if member.silence)
-    spared = len(scene.voters) - scene.majority
-    return heard[spared] if len(heard) > spared else 0
+    last_seen_times = sorted(member.last_heard for member in cluster.voters if member.silence)
+    tolerance = len(cluster.voters) - cluster.quorum_size
+    return last_seen_times[tolerance] if len(last_seen_times) > tolerance else 0
 
 
-def no_leader(scene: Scene) -> Iterator[pb.Finding]:
+def check_no_leader(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report that a majority is running but has not elected a leader."""
-    if scene.has_majority and scene.writes is not Writability.WORK and _has_no_leader(scene):
+    if (
+        cluster.has_majority
+        and cluster.write_availability is not WriteAvailability.AVAILABLE
+        and _has_no_leader(cluster)
+    ):
         yield pb.Finding(
             severity=pb.FAILING,
             fault="The cluster has no leader.",
-            figures=f"{sentence(members(len(scene.answering)))[:-1]}"
-            f" {'is' if len(scene.answering) == 1 else 'are'} responding. Check that the members"
+            figures=f"{format_as_sentence(format_member_count(len(cluster.responsive_members)))[:-1]}"
+            f" {'is' if len(cluster.responsive_members) == 1 else 'are'} responding. Check that the members"
             " can reach each other at their peer addresses.",
             link="#/members",
         )
 
 
-def _has_no_leader(scene: Scene) -> bool:
+def _has_no_leader(cluster: ClusterState) -> bool:
     """Whether all members that could have a leader say that they have none."""
-    return scene.writes is Writability.REFUSED or len(scene.leaderless) == len(scene.present)
+    return cluster.write_availability is WriteAvailability.REFUSED or len(
+        cluster.leaderless_voters
+    ) == len(cluster.responsive_voters)
 
 
-def silent(scene: Scene) -> Iterator[pb.Finding]:
+def check_unresponsive_members(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report members that are not responding. One member's word is not enough to blame another,
     unless nobody else is left to ask."""
-    for member in scene.silent:
-        if _is_in_doubt(scene, member):
+    for member in cluster.unresponsive_members:
+        if _may_be_in_majority_partition(cluster, member):
             continue
-        costs = not member.learner and scene.has_majority and not scene.spare
-        stops = " If another member fails, writes will stop." if costs else ""
-        fault, doubt = f"{member.name} is not responding.", ""
+        is_quorum_at_risk = (
+            not member.learner and cluster.has_majority and not cluster.fault_tolerance
+        )
+        warning = " If another member fails, writes will stop." if is_quorum_at_risk else ""
+        fault, caveat = f"{member.name} is not responding.", ""
         # If nobody responds, the endpoints may not even belong to members.
-        advice = explain(member, scene.members) if scene.answering else ""
-        tried = [
-            one.name
-            for one in scene.witnesses
-            if any(link.member == member.id and link.error for link in one.links)
+        advice = (
+            explain_recovery_command(member, cluster.members) if cluster.responsive_members else ""
+        )
+        reporters = [
+            peer.name
+            for peer in cluster.reporting_members
+            if any(link.member == member.id and link.error for link in peer.links)
         ]
-        if len(tried) == 1 < len(scene.answering) and "refused" not in member.silence:
-            fault = f"{member.name} is not responding to {tried[0]}."
-            doubt = " No other member could confirm this, so the network may be at fault."
-        why = sentence(member.silence)
+        if (
+            len(reporters) == 1 < len(cluster.responsive_members)
+            and "refused" not in member.silence
+        ):
+            fault = f"{member.name} is not responding to {reporters[0]}."
+            caveat = " No other member could confirm this, so the network may be at fault."
+        reason = format_as_sentence(member.silence)
         # Until it starts, the cluster knows a member that rejoins only by its new ID.
         if member.silence == NEVER_STARTED and member.launch.member:
-            fault, doubt = f"{member.launch.member} has not rejoined the cluster yet.", ""
-            why = "It was removed and added again, but has not been started since."
+            fault, caveat = f"{member.launch.member} has not rejoined the cluster yet.", ""
+            reason = "It was removed and added again, but has not been started since."
         yield pb.Finding(
             severity=pb.WARNING,
             fault=fault,
-            figures=f"{why}{doubt}{stops}{advice}",
+            figures=f"{reason}{caveat}{warning}{advice}",
             since=member.last_heard or None,
-            command=remedy(member, scene.members),
-            on=machine(member),
+            command=build_recovery_command(member, cluster.members),
+            on=get_command_host(member),
             member=member.name,
             column="state",
         )
 
 
-def _is_in_doubt(scene: Scene, member: pb.MemberReport) -> bool:
+def _may_be_in_majority_partition(cluster: ClusterState, member: pb.MemberReport) -> bool:
     """Whether a silent member may be working with a majority from which the witnesses are cut off.
-    `no_majority` reports that."""
-    is_minority = scene.present and not scene.has_majority and scene.leader is None
+    `check_quorum_lost` reports that."""
+    is_minority = cluster.responsive_voters and not cluster.has_majority and cluster.leader is None
     return (
         bool(is_minority)
-        and scene.writes is Writability.UNKNOWN
+        and cluster.write_availability is WriteAvailability.UNKNOWN
         and "refused" not in member.silence
     )
 
 
-def stray_alarm(scene: Scene) -> Iterator[pb.Finding]:
-    """Report alarms that have outlived their members. `room.corrupt` covers CORRUPT."""
-    for alarm in scene.stray_alarms:
+def check_orphaned_alarms(cluster: ClusterState) -> Iterator[pb.Finding]:
+    """Report alarms that have outlived their members. `room.check_corrupt_alarm` covers CORRUPT."""
+    for alarm in cluster.orphaned_alarms:
         # Disarming clears all alarms, including those that are still justified.
-        if alarm.name != "CORRUPT" and not any(member.alarms for member in scene.members):
+        if alarm.name != "CORRUPT" and not any(member.alarms for member in cluster.members):
             yield pb.Finding(
                 severity=pb.FAILING,
                 fault=f"Writes are refused because of a leftover {alarm.name} alarm.",
@@ -169,33 +190,33 @@ def stray_alarm(scene: Scene) -> Iterator[pb.Finding]:
             return
 
 
-def even(scene: Scene) -> Iterator[pb.Finding]:
+def check_even_voter_count(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report an even number of voting members. With one fewer, the cluster would survive just as
     many failures."""
-    count = len(scene.voters)
+    count = len(cluster.voters)
     if count and count % 2 == 0:
-        survived = (count - 1) // 2
-        command, step = grow(scene.members)
+        tolerance = (count - 1) // 2
+        command, step = suggest_add_voter_step(cluster.members)
         yield pb.Finding(
             # Two voting members are worse than one: if either of them fails, writes stop.
-            severity=pb.LATER if survived else pb.WARNING,
-            fault=f"The cluster has {number(count)} voting members.",
-            figures=f"It survives {failures(survived)}. With {number(count + 1)}, it would survive"
-            f" {number(survived + 1)}.{step}",
+            severity=pb.LATER if tolerance else pb.WARNING,
+            fault=f"The cluster has {spell_number(count)} voting members.",
+            figures=f"It survives {format_failure_count(tolerance)}. With {spell_number(count + 1)}, it would survive"
+            f" {spell_number(tolerance + 1)}.{step}",
             command=command,
-            on=inviter(scene.members),
+            on=find_join_token_issuer(cluster.members),
         )
 
 
-def failures(count: int) -> str:
-    return f"{number(count)} failure{'' if count == 1 else 's'}"
+def format_failure_count(count: int) -> str:
+    return f"{spell_number(count)} failure{'' if count == 1 else 's'}"
 
 
-def learner(scene: Scene) -> Iterator[pb.Finding]:
+def check_unpromoted_learners(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report learners that have copied all data but have not been promoted."""
-    for member in scene.answering:
-        runs = (scene.now - member.started) / 1000 if member.HasField("started") else 0
-        if member.learner and runs > LEARNING_SECONDS and not scene.lags(member):
+    for member in cluster.responsive_members:
+        uptime = (cluster.now - member.started) / 1000 if member.HasField("started") else 0
+        if member.learner and uptime > PROMOTION_OVERDUE_SECONDS and not cluster.is_lagging(member):
             yield pb.Finding(
                 severity=pb.LATER,
                 fault=f"{member.name} is still a learner.",

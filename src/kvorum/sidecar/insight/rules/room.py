@@ -8,58 +8,65 @@ from typing import Final
 
 from kvorum.common.pb import insightpb as pb
 from kvorum.sidecar.insight.rules import advice
-from kvorum.sidecar.insight.rules.scene import Scene
-from kvorum.sidecar.insight.rules.words import age, part, percent, size
+from kvorum.sidecar.insight.rules.scene import ClusterState
+from kvorum.sidecar.insight.rules.words import (
+    format_age,
+    format_fraction,
+    format_percent,
+    format_size,
+)
 
-NEARLY_FULL: Final = 0.8
+QUOTA_WARNING_FRACTION: Final = 0.8
 """Share of the quota that is used."""
-ALMOST_FULL: Final = 0.95
-WORTHWHILE: Final = 0.2
+QUOTA_CRITICAL_FRACTION: Final = 0.95
+MIN_RECLAIMABLE_FRACTION: Final = 0.2
 """Minimum share of free pages in the database at which defragmentation is worthwhile."""
-LITTLE: Final = 0.02
+MIN_HISTORY_FRACTION: Final = 0.02
 """A compaction is not worthwhile if the history is less than this share of the database."""
-LOW_DISK: Final = (0.1, 20 << 30)
+LOW_DISK_THRESHOLDS: Final = (0.1, 20 << 30)
 """A disk is low on space if less than this share of it and fewer than this many bytes are free."""
-LOWEST_DISK: Final = (0.05, 1 << 30)
+CRITICAL_DISK_THRESHOLDS: Final = (0.05, 1 << 30)
 """The same, but urgent, because a member stops when its disk is full. A log segment takes 64 MB,
 and defragmentation needs as much space as the database."""
-MOST: Final = 0.25
+MIN_GROWTH_FRACTION: Final = 0.25
 """A prefix is named if it causes at least this share of the growth."""
-WEEK: Final = 7 * 86400
-DAY: Final = 86400
-_REFUSED: Final = "Reads and writes are refused until the CORRUPT alarm is cleared."
-_AGAIN: Final = "then run `kvorumctl doctor` again."
+SECONDS_PER_WEEK: Final = 7 * 86400
+SECONDS_PER_DAY: Final = 86400
+_CORRUPT_ALARM_TEXT: Final = "Reads and writes are refused until the CORRUPT alarm is cleared."
+_RERUN_DOCTOR_TEXT: Final = "then run `kvorumctl doctor` again."
 
 
-def fill(member: pb.MemberReport) -> float:
+def get_quota_usage(member: pb.MemberReport) -> float:
     """Return the share of the quota that is used, or 0 if there is no quota."""
     return member.db_size / member.quota if member.quota else 0.0
 
 
-def has_room(scene: Scene) -> bool:
+def has_quota_headroom(cluster: ClusterState) -> bool:
     """Whether enough space is free to clear a NOSPACE alarm. With less, it would soon be raised
     again."""
-    return all(fill(member) < NEARLY_FULL for member in scene.answering)
+    return all(
+        get_quota_usage(member) < QUOTA_WARNING_FRACTION for member in cluster.responsive_members
+    )
 
 
-def full(scene: Scene) -> Iterator[pb.Finding]:
+def check_nospace_alarm(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report that the NOSPACE alarm is active."""
-    alarmed = scene.alarmed("NOSPACE")
+    alarmed = cluster.get_members_with_alarm("NOSPACE")
     if not alarmed:
         return
-    worst = max(scene.answering or alarmed, key=fill)
-    still = not has_room(scene)
-    used = f"It uses {size(worst.db_size)} of its {size(worst.quota)} quota."
-    command, step = make_room(scene, worst)
-    if not still:
+    fullest = max(cluster.responsive_members or alarmed, key=get_quota_usage)
+    is_still_full = not has_quota_headroom(cluster)
+    used = f"It uses {format_size(fullest.db_size)} of its {format_size(fullest.quota)} quota."
+    command, step = suggest_space_reclaim_step(cluster, fullest)
+    if not is_still_full:
         command, step = "kvorumctl alarm disarm", "The NOSPACE alarm is still active."
     # That alarm refuses compactions, and `alarm disarm` would clear it, too.
-    if corrupt_ids(scene):
+    if get_corrupt_alarm_member_ids(cluster):
         command, step = "", "Resolve the CORRUPT alarm first."
     yield pb.Finding(
         severity=pb.FAILING,
         fault="Writes are refused: the database is full."
-        if still
+        if is_still_full
         else "Writes are refused, although the database has free space again.",
         figures=f"{used} {step}",
         command=command,
@@ -69,119 +76,135 @@ def full(scene: Scene) -> Iterator[pb.Finding]:
     )
 
 
-def make_room(scene: Scene, member: pb.MemberReport) -> tuple[str, str]:
+def suggest_space_reclaim_step(cluster: ClusterState, member: pb.MemberReport) -> tuple[str, str]:
     """Return the next command to run to free space in the database, and a sentence about it. If
     only the operator can decide what to delete, there is no command."""
     free = member.db_size - member.db_size_in_use
-    defrag = "kvorumctl defrag --cluster", f"Release {size(free)} of unused space, {_AGAIN}"
-    if free >= WORTHWHILE * member.db_size:
+    defrag = (
+        "kvorumctl defrag --cluster",
+        f"Release {format_size(free)} of unused space, {_RERUN_DOCTOR_TEXT}",
+    )
+    if free >= MIN_RECLAIMABLE_FRACTION * member.db_size:
         return defrag
-    if revision := _compaction(scene, member):
+    if revision := _choose_compaction_revision(cluster, member):
         # Without the flag, the command returns before the space is free.
         return (
             f"kvorumctl compaction {revision} --physical",
-            f"Delete the history before revision {revision}, {_AGAIN} All current values are kept,"
+            f"Delete the history before revision {revision}, {_RERUN_DOCTOR_TEXT} All current values are kept,"
             " but that history is lost for good.",
         )
-    if free and member.db_size_in_use < NEARLY_FULL * member.quota <= member.db_size:
+    if free and member.db_size_in_use < QUOTA_WARNING_FRACTION * member.quota <= member.db_size:
         return defrag
-    prefixes = scene.space.prefixes if scene.space is not None else ()
-    most = max(prefixes, key=lambda one: one.live, default=pb.PrefixSize())
-    name = most.prefix.decode("utf-8", "replace")
-    where = f" ({size(most.live)} is under {name})" if name and most.live else ""
+    prefixes = cluster.space.prefixes if cluster.space is not None else ()
+    largest = max(prefixes, key=lambda row: row.live, default=pb.PrefixSize())
+    name = largest.prefix.decode("utf-8", "replace")
+    location = f" ({format_size(largest.live)} is under {name})" if name and largest.live else ""
     return "", (
-        f"Current keys take up this space{where}. Delete some with `kvorumctl del --prefix`, or"
+        f"Current keys take up this space{location}. Delete some with `kvorumctl del --prefix`, or"
         " raise quota-backend-bytes on each member and restart them one at a time."
     )
 
 
-def _compaction(scene: Scene, member: pb.MemberReport) -> int:
+def _choose_compaction_revision(cluster: ClusterState, member: pb.MemberReport) -> int:
     """Return the revision up to which to compact, or 0 if that would free next to nothing."""
-    done = max((one.compacted for one in scene.answering), default=0)
-    space = scene.space or pb.SpaceResponse()
+    compacted = max((report.compacted for report in cluster.responsive_members), default=0)
+    space = cluster.space or pb.SpaceResponse()
     # Keep as much history as possible: choose the longest retention that frees enough space.
-    for retention in sorted(space.retentions, key=lambda one: -one.seconds):
-        if retention.freed >= WORTHWHILE * member.db_size and retention.revision > done:
+    for retention in sorted(space.retentions, key=lambda retention: -retention.seconds):
+        if (
+            retention.freed >= MIN_RECLAIMABLE_FRACTION * member.db_size
+            and retention.revision > compacted
+        ):
             return retention.revision
     # While clients write, there is always some history. Once writes are refused, all of it counts.
-    is_little = space.HasField("counted") and space.history < LITTLE * member.db_size
-    if scene.revision <= done or (is_little and not scene.alarmed("NOSPACE")):
+    has_little_history = (
+        space.HasField("counted") and space.history < MIN_HISTORY_FRACTION * member.db_size
+    )
+    if cluster.revision <= compacted or (
+        has_little_history and not cluster.get_members_with_alarm("NOSPACE")
+    ):
         return 0
-    return scene.revision
+    return cluster.revision
 
 
-def nearly_full(scene: Scene) -> Iterator[pb.Finding]:
+def check_database_nearly_full(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report that the database is close to its quota, or soon will be."""
-    # While the alarm is active, the rule `full` says what to do.
-    if scene.alarmed("NOSPACE") or not scene.answering:
+    # While the alarm is active, the rule `check_nospace_alarm` says what to do.
+    if cluster.get_members_with_alarm("NOSPACE") or not cluster.responsive_members:
         return
-    worst = max(scene.answering, key=fill)
-    left = scene.space.full_in if scene.space and scene.space.HasField("full_in") else None
-    soon = left is not None and left < WEEK
-    if fill(worst) < NEARLY_FULL and not soon:
+    fullest = max(cluster.responsive_members, key=get_quota_usage)
+    remaining = (
+        cluster.space.full_in if cluster.space and cluster.space.HasField("full_in") else None
+    )
+    soon = remaining is not None and remaining < SECONDS_PER_WEEK
+    if get_quota_usage(fullest) < QUOTA_WARNING_FRACTION and not soon:
         return
-    urgent = fill(worst) >= ALMOST_FULL or (left is not None and left < DAY)
-    grows, prefix = growth(scene)
-    used = f"It uses {percent(fill(worst))} of its {size(worst.quota)} quota."
-    command, step = make_room(scene, worst)
+    urgent = get_quota_usage(fullest) >= QUOTA_CRITICAL_FRACTION or (
+        remaining is not None and remaining < SECONDS_PER_DAY
+    )
+    growth_text, prefix = describe_database_growth(cluster)
+    used = f"It uses {format_percent(get_quota_usage(fullest))} of its {format_size(fullest.quota)} quota."
+    command, step = suggest_space_reclaim_step(cluster, fullest)
     yield pb.Finding(
         severity=pb.FAILING if urgent else pb.WARNING,
         fault="The database is nearly full."
-        if left is None
-        else f"The database will be full in {age(left)}.",
-        figures=" ".join(filter(None, (used, grows, step))),
+        if remaining is None
+        else f"The database will be full in {format_age(remaining)}.",
+        figures=" ".join(filter(None, (used, growth_text, step))),
         command=command,
         link="#/space",
-        member=worst.name,
+        member=fullest.name,
         column="db_size",
         prefix=prefix,
     )
 
 
-def growth(scene: Scene) -> tuple[str, bytes]:
+def describe_database_growth(cluster: ClusterState) -> tuple[str, bytes]:
     """Describe how fast the database grows, and return the prefix that causes most of it."""
-    space = scene.space
+    space = cluster.space
     if space is None or space.growth <= 0:
         return "", b""
-    text = f"It grows by {size(space.growth)} per day"
+    text = f"It grows by {format_size(space.growth)} per day"
     # The empty prefix stands for all keys, so it explains nothing.
-    most = max(
-        (one for one in space.prefixes if one.prefix), key=lambda one: one.growth, default=None
+    largest = max(
+        (row for row in space.prefixes if row.prefix), key=lambda row: row.growth, default=None
     )
-    if most is None or most.growth < MOST * space.growth:
+    if largest is None or largest.growth < MIN_GROWTH_FRACTION * space.growth:
         return f"{text}.", b""
-    name = most.prefix.decode("utf-8", "replace")
-    share = part(min(1.0, most.growth / space.growth))
-    return f"{text}, {share} of it under {name}.", most.prefix
+    name = largest.prefix.decode("utf-8", "replace")
+    share = format_fraction(min(1.0, largest.growth / space.growth))
+    return f"{text}, {share} of it under {name}.", largest.prefix
 
 
-def growing(scene: Scene) -> Iterator[pb.Finding]:
+def forecast_database_full(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report when the database will be full, if that is not soon."""
-    space = scene.space
-    if space is None or not space.HasField("full_in") or space.full_in < WEEK:
+    space = cluster.space
+    if space is None or not space.HasField("full_in") or space.full_in < SECONDS_PER_WEEK:
         return
-    grows, prefix = growth(scene)
+    growth_text, prefix = describe_database_growth(cluster)
     yield pb.Finding(
         severity=pb.LATER,
         fault="The database is filling up.",
-        figures=grows,
+        figures=growth_text,
         prefix=prefix,
-        since=scene.now + round(space.full_in * 1000),
+        since=cluster.now + round(space.full_in * 1000),
         link="#/space",
     )
 
 
-def low_disk(scene: Scene) -> Iterator[pb.Finding]:
+def check_low_disk_space(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report members whose disks are low on space."""
-    for member in scene.answering:
-        if not member.disk_size or not _below(member, LOW_DISK):
+    for member in cluster.responsive_members:
+        if not member.disk_size or not _is_free_space_below(member, LOW_DISK_THRESHOLDS):
             continue
         yield pb.Finding(
-            severity=pb.FAILING if _below(member, LOWEST_DISK) else pb.WARNING,
+            severity=pb.FAILING
+            if _is_free_space_below(member, CRITICAL_DISK_THRESHOLDS)
+            else pb.WARNING,
             fault=f"{member.name}'s disk is nearly full.",
-            figures=f"{size(member.disk_free)} of {size(member.disk_size)} is free. If the disk"
+            figures=f"{format_size(member.disk_free)} of {format_size(member.disk_size)} is free. If the disk"
             " fills up, the member stops. Delete other files on it, or enlarge it.",
-            command=advice.largest_files(member),
+            command=advice.build_disk_usage_command(member),
             on=member.name,
             link=f"#/members/{member.name}",
             member=member.name,
@@ -189,33 +212,36 @@ def low_disk(scene: Scene) -> Iterator[pb.Finding]:
         )
 
 
-def first_full_disk(scene: Scene) -> tuple[float, pb.MemberReport] | None:
+def predict_first_full_disk(cluster: ClusterState) -> tuple[float, pb.MemberReport] | None:
     """Return the seconds until the growing database fills a disk, and that disk's member. Return
     None if it does not grow, or reaches its quota first."""
-    if scene.space is None or scene.space.growth <= 0:
+    if cluster.space is None or cluster.space.growth <= 0:
         return None
-    tight = [
+    disk_limited = [
         member
-        for member in scene.answering
+        for member in cluster.responsive_members
         if member.disk_size and member.db_size + member.disk_free < (member.quota or inf)
     ]
-    if not tight:
+    if not disk_limited:
         return None
     # New data goes to free pages before the file grows.
-    room = [(one.disk_free + one.db_size - one.db_size_in_use, one) for one in tight]
-    free, member = min(room, key=lambda found: found[0])
-    return free / scene.space.growth * DAY, member
+    free_space = [
+        (report.disk_free + report.db_size - report.db_size_in_use, report)
+        for report in disk_limited
+    ]
+    free, member = min(free_space, key=lambda pair: pair[0])
+    return free / cluster.space.growth * SECONDS_PER_DAY, member
 
 
-def disk_filling(scene: Scene) -> Iterator[pb.Finding]:
+def check_disk_filling(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report the disk that the database will fill within a week, before it reaches its quota."""
-    left, member = first_full_disk(scene) or (WEEK, None)
-    if member is not None and left < WEEK:
-        grows, prefix = growth(scene)
+    remaining, member = predict_first_full_disk(cluster) or (SECONDS_PER_WEEK, None)
+    if member is not None and remaining < SECONDS_PER_WEEK:
+        growth_text, prefix = describe_database_growth(cluster)
         yield pb.Finding(
-            severity=pb.FAILING if left < DAY else pb.WARNING,
-            fault=f"The database will fill {member.name}'s disk in {age(left)}.",
-            figures=f"{grows} Only {size(member.disk_free)} is free there. Free some space, or"
+            severity=pb.FAILING if remaining < SECONDS_PER_DAY else pb.WARNING,
+            fault=f"The database will fill {member.name}'s disk in {format_age(remaining)}.",
+            figures=f"{growth_text} Only {format_size(member.disk_free)} is free there. Free some space, or"
             " enlarge the disk.",
             link="#/space",
             member=member.name,
@@ -224,50 +250,55 @@ def disk_filling(scene: Scene) -> Iterator[pb.Finding]:
         )
 
 
-def _below(member: pb.MemberReport, bounds: tuple[float, int]) -> bool:
-    share, least = bounds
-    return member.disk_free < share * member.disk_size and member.disk_free < least
+def _is_free_space_below(member: pb.MemberReport, thresholds: tuple[float, int]) -> bool:
+    min_fraction, min_bytes = thresholds
+    return member.disk_free < min_fraction * member.disk_size and member.disk_free < min_bytes
 
 
-def corrupt_ids(scene: Scene) -> set[int]:
+def get_corrupt_alarm_member_ids(cluster: ClusterState) -> set[int]:
     """Return the IDs in all CORRUPT alarms. They may belong to removed members, or be 0."""
-    named = {member.id for member in scene.alarmed("CORRUPT")}
-    return named | {alarm.member for alarm in scene.stray_alarms if alarm.name == "CORRUPT"}
+    member_ids = {member.id for member in cluster.get_members_with_alarm("CORRUPT")}
+    return member_ids | {
+        alarm.member for alarm in cluster.orphaned_alarms if alarm.name == "CORRUPT"
+    }
 
 
-def corrupt(scene: Scene) -> Iterator[pb.Finding]:
+def check_corrupt_alarm(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report that the CORRUPT alarm is active, because the members' data differs."""
-    ids = corrupt_ids(scene)
-    accused = [member for member in scene.members if member.id in ids]
-    for member in accused:
+    ids = get_corrupt_alarm_member_ids(cluster)
+    alarmed = [member for member in cluster.members if member.id in ids]
+    for member in alarmed:
         finding = pb.Finding(
             severity=pb.FAILING,
             fault=f"{member.name}'s data differs from the other members' data.",
             member=member.name,
             column="alarms",
         )
-        down = [one for one in scene.voters if one.silence and one.id not in ids]
-        if len(scene.voters) == 1 and not member.learner:
+        down = [voter for voter in cluster.voters if voter.silence and voter.id not in ids]
+        if len(cluster.voters) == 1 and not member.learner:
             step = "No other member has a copy of the data, so restore the cluster from a backup."
-        elif down and len(scene.voters) - len(down) - 1 <= (len(scene.voters) - 1) // 2:
+        elif down and len(cluster.voters) - len(down) - 1 <= (len(cluster.voters) - 1) // 2:
             step = (
                 f"{member.name} cannot be removed while {down[0].name} is down, so start it first."
             )
-            finding.command, finding.on = advice.remedy(down[0]), advice.machine(down[0])
+            finding.command, finding.on = (
+                advice.build_recovery_command(down[0]),
+                advice.get_command_host(down[0]),
+            )
         else:
             step = (
                 f"This command removes {member.name}, clears the alarm, and shows how it rejoins."
             )
-            finding.command = advice.replace(member)
-        finding.figures = f"{_REFUSED} {step}"
+            finding.command = advice.build_replace_command(member)
+        finding.figures = f"{_CORRUPT_ALARM_TEXT} {step}"
         yield finding
-    if accused or not ids:
+    if alarmed or not ids:
         return
     if 0 in ids:
         yield pb.Finding(
             severity=pb.FAILING,
             fault="The members' data differs, and no majority has the same data.",
-            figures=f"{_REFUSED} Compare their hashes, and decide which member to trust. Then run"
+            figures=f"{_CORRUPT_ALARM_TEXT} Compare their hashes, and decide which member to trust. Then run"
             " `kvorumctl member replace NAME` for each member with a different hash.",
             command="kvorumctl endpoint hashkv --cluster",
         )
@@ -275,6 +306,6 @@ def corrupt(scene: Scene) -> Iterator[pb.Finding]:
         yield pb.Finding(
             severity=pb.FAILING,
             fault="The CORRUPT alarm is still active for a member that was removed.",
-            figures=_REFUSED,
+            figures=_CORRUPT_ALARM_TEXT,
             command="kvorumctl alarm disarm",
         )

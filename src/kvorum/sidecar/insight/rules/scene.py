@@ -8,25 +8,25 @@ from typing import Final, NamedTuple
 
 from kvorum.common.pb import insightpb as pb
 
-MANY_ENTRIES: Final = 1000
+LAG_THRESHOLD_ENTRIES: Final = 1000
 """A member that is at least this many entries behind does not keep up. In a busy cluster, members
 can appear a few hundred entries behind because they are not all asked at the same instant."""
-DETACHED: Final = 2.0
+DISCONNECTED_AFTER_SECONDS: Final = 2.0
 """Seconds after which a member that does not respond to the leader no longer counts as a spare."""
 
 
-class Writability(Enum):
+class WriteAvailability(Enum):
     """Whether a leader has a majority. Alarms can refuse writes even if it does."""
 
-    WORK = auto()
+    AVAILABLE = auto()
     REFUSED = auto()
     UNKNOWN = auto()
 
 
-class Scene(NamedTuple):
+class ClusterState(NamedTuple):
     """The cluster at the Unix time ``now``, in milliseconds. ``revision`` is the store's revision.
 
-    ``traffic`` covers the last minute, and ``usual`` the last hour. These and ``space`` are None if
+    ``traffic`` covers the last minute, and ``baseline_traffic`` the last hour. These and ``space`` are None if
     unknown.
     """
 
@@ -34,15 +34,15 @@ class Scene(NamedTuple):
     now: int
     revision: int = 0
     traffic: pb.TrafficResponse | None = None
-    usual: pb.TrafficResponse | None = None
+    baseline_traffic: pb.TrafficResponse | None = None
     space: pb.SpaceResponse | None = None
 
     @property
-    def answering(self) -> list[pb.MemberReport]:
+    def responsive_members(self) -> list[pb.MemberReport]:
         return [member for member in self.members if not member.silence]
 
     @property
-    def silent(self) -> list[pb.MemberReport]:
+    def unresponsive_members(self) -> list[pb.MemberReport]:
         return [member for member in self.members if member.silence]
 
     @property
@@ -50,129 +50,146 @@ class Scene(NamedTuple):
         return [member for member in self.members if not member.learner]
 
     @property
-    def present(self) -> list[pb.MemberReport]:
+    def responsive_voters(self) -> list[pb.MemberReport]:
         """The voters that are responding."""
         return [member for member in self.voters if not member.silence]
 
     @property
-    def majority(self) -> int:
+    def quorum_size(self) -> int:
         """How many voters a write needs."""
         return len(self.voters) // 2 + 1
 
     @property
-    def witnesses(self) -> list[pb.MemberReport]:
+    def reporting_members(self) -> list[pb.MemberReport]:
         """The members that have reported on themselves."""
-        return [member for member in self.answering if not member.secondhand]
+        return [member for member in self.responsive_members if not member.secondhand]
 
     @property
     def leader(self) -> pb.MemberReport | None:
         """The leader, if it has reported on itself and no member follows a later one."""
-        term = max((member.term for member in self.witnesses if member.leader), default=0)
-        leaders = (member for member in self.witnesses if member.state == pb.MemberReport.LEADER)
+        term = max((member.term for member in self.reporting_members if member.leader), default=0)
+        leaders = (
+            member for member in self.reporting_members if member.state == pb.MemberReport.LEADER
+        )
         return next((member for member in leaders if member.term >= term), None)
 
     @property
-    def leaderless(self) -> list[pb.MemberReport]:
+    def leaderless_voters(self) -> list[pb.MemberReport]:
         """The voters that report that they have no leader."""
         return [
             member
-            for member in self.witnesses
+            for member in self.reporting_members
             if not (member.learner or member.leader or member.state == pb.MemberReport.LEADER)
         ]
 
     @property
-    def writes(self) -> Writability:
+    def write_availability(self) -> WriteAvailability:
         """Whether the members can agree on a write. Silence alone never decides this."""
         leader = self.leader
-        if any(member.confirmed for member in self.witnesses):
-            return Writability.WORK
-        if leader is not None and leader.links and self._backed(leader):
-            return Writability.WORK
+        if any(member.confirmed for member in self.reporting_members):
+            return WriteAvailability.AVAILABLE
+        if leader is not None and leader.links and self._has_live_quorum(leader):
+            return WriteAvailability.AVAILABLE
         # A refused connection is a response: that machine is up, and the member is not running.
         stopped = [member for member in self.voters if "refused" in member.silence]
-        if len(self.voters) - len(stopped) - len(self.leaderless) < self.majority:
-            return Writability.REFUSED
+        if len(self.voters) - len(stopped) - len(self.leaderless_voters) < self.quorum_size:
+            return WriteAvailability.REFUSED
         if leader is not None and leader.links:
-            return Writability.UNKNOWN
+            return WriteAvailability.UNKNOWN
         # The leader has not said what it knows, but it steps down if it loses its majority.
-        return Writability.WORK if any(map(_is_led, self.witnesses)) else Writability.UNKNOWN
+        return (
+            WriteAvailability.AVAILABLE
+            if any(map(_has_leader_contact, self.reporting_members))
+            else WriteAvailability.UNKNOWN
+        )
 
-    def _backed(self, leader: pb.MemberReport) -> bool:
+    def _has_live_quorum(self, leader: pb.MemberReport) -> bool:
         live = {leader.id, *(link.member for link in leader.links if link.live)}
-        return sum(member.id in live for member in self.voters) >= self.majority
+        return sum(member.id in live for member in self.voters) >= self.quorum_size
 
     @property
     def has_majority(self) -> bool:
         """Whether a majority is known to be running."""
-        return len(self.present) >= self.majority or self.writes is Writability.WORK
+        return (
+            len(self.responsive_voters) >= self.quorum_size
+            or self.write_availability is WriteAvailability.AVAILABLE
+        )
 
     @property
-    def detached(self) -> list[pb.MemberReport]:
+    def disconnected_voters(self) -> list[pb.MemberReport]:
         """The voters that are running, but do not take part in writes, although there is a
         leader."""
-        if self.writes is not Writability.WORK:
+        if self.write_availability is not WriteAvailability.AVAILABLE:
             return []
         links = self.leader.links if self.leader else ()
-        lost = {link.member for link in links if not link.connected or link.quiet >= DETACHED}
-        lost.update(member.id for member in self.leaderless)
+        lost = {
+            link.member
+            for link in links
+            if not link.connected or link.quiet >= DISCONNECTED_AFTER_SECONDS
+        }
+        lost.update(member.id for member in self.leaderless_voters)
         lost.difference_update(link.member for link in links if link.live)
-        return [member for member in self.present if member.id in lost]
+        return [member for member in self.responsive_voters if member.id in lost]
 
     @property
-    def current(self) -> list[pb.MemberReport]:
+    def healthy_voters(self) -> list[pb.MemberReport]:
         """The voters that take part in writes and keep up with them."""
-        excluded = [*self.detached, *self.diverged]
+        excluded = [*self.disconnected_voters, *self.diverged_members]
         return [
-            one
-            for one in self.present
-            if not (self.lags(one) or one.integrity.blocked or one in excluded)
+            member
+            for member in self.responsive_voters
+            if not (self.is_lagging(member) or member.integrity.blocked or member in excluded)
         ]
 
     @property
-    def diverged(self) -> list[pb.MemberReport]:
+    def diverged_members(self) -> list[pb.MemberReport]:
         """The members whose data differs from that of the majority, or may do so."""
-        outliers = {id for member in self.answering for id in member.integrity.outliers}
-        return [one for one in self.members if one.id in outliers or one.integrity.disputed]
+        outliers = {id for member in self.responsive_members for id in member.integrity.outliers}
+        return [
+            member for member in self.members if member.id in outliers or member.integrity.disputed
+        ]
 
     @property
-    def spare(self) -> int:
+    def fault_tolerance(self) -> int:
         """How many more voters can fail before writes stop."""
-        return max(0, len(self.current) - self.majority)
+        return max(0, len(self.healthy_voters) - self.quorum_size)
 
-    def lags(self, member: pb.MemberReport) -> bool:
+    def is_lagging(self, member: pb.MemberReport) -> bool:
         """Whether a member fails to keep up with the others."""
         # At high rates, entries committed between the requests to two members make one look behind.
-        calls = sum(other.calls for other in self.answering)
-        return member.behind >= max(MANY_ENTRIES, calls / 2)
+        calls = sum(other.calls for other in self.responsive_members)
+        return member.behind >= max(LAG_THRESHOLD_ENTRIES, calls / 2)
 
-    def others(self, member: pb.MemberReport) -> list[pb.MemberReport]:
+    def get_responsive_peers(self, member: pb.MemberReport) -> list[pb.MemberReport]:
         """Return all other members that are responding."""
-        return [other for other in self.answering if other.id != member.id]
+        return [other for other in self.responsive_members if other.id != member.id]
 
-    def alarmed(self, alarm: str) -> list[pb.MemberReport]:
+    def get_members_with_alarm(self, alarm: str) -> list[pb.MemberReport]:
         return [member for member in self.members if alarm in member.alarms]
 
     @property
-    def stray_alarms(self) -> list[pb.Alarm]:
+    def orphaned_alarms(self) -> list[pb.Alarm]:
         """The alarms of members that were removed. They stay in effect until they are disarmed."""
         ids = {member.id for member in self.members}
-        return [alarm for alarm in _newest_alarms(self.members) or () if alarm.member not in ids]
+        return [
+            alarm for alarm in _get_latest_alarms(self.members) or () if alarm.member not in ids
+        ]
 
 
-def _is_led(member: pb.MemberReport) -> bool:
+def _has_leader_contact(member: pb.MemberReport) -> bool:
     """Whether a member hears from its leader, as far as that is known."""
     if member.links:
         return any(link.live and link.member == member.leader for link in member.links)
     return bool(member.leader) and not member.HasField("confirmed")
 
 
-def _newest_alarms(reports: Sequence[pb.MemberReport]) -> Sequence[pb.Alarm] | None:
+def _get_latest_alarms(reports: Sequence[pb.MemberReport]) -> Sequence[pb.Alarm] | None:
     """Return the alarms according to the member that has applied the most, or None if unknown."""
-    knowing = [report for report in reports if report.log_index]
-    return max(knowing, key=lambda report: report.applied).cluster_alarms if knowing else None
+    candidates = [report for report in reports if report.log_index]
+    return max(candidates, key=lambda report: report.applied).cluster_alarms if candidates else None
 
 
-def settled(reports: list[pb.MemberReport]) -> list[pb.MemberReport]:
+def reconcile_member_reports(reports: list[pb.MemberReport]) -> list[pb.MemberReport]:
     """Correct each report with what the other members know, and return the reports.
 
     A member that anybody reaches is running, even if it did not respond to the member that asked. A
@@ -180,9 +197,9 @@ def settled(reports: list[pb.MemberReport]) -> list[pb.MemberReport]:
     """
     links = [link for report in reports for link in report.links]
     running = {link.member for link in links if link.reached or link.live}
-    led = [report for report in reports if report.leader]
-    leader = max(led, key=lambda report: report.term).leader if led else 0
-    alarms = _newest_alarms(reports)
+    with_leader = [report for report in reports if report.leader]
+    leader = max(with_leader, key=lambda report: report.term).leader if with_leader else 0
+    alarms = _get_latest_alarms(reports)
     for report in reports:
         if report.silence and report.id in running:
             report.silence, report.secondhand = "", True

@@ -5,80 +5,91 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-_NUMBERS: Final = ("no", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine")
-_SPACES: Final = (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10))
-_AGES: Final = (("years", 365 * 86400), ("days", 86400), ("h", 3600), ("min", 60), ("s", 1))
-_TWICE: Final = 2
+_NUMBER_WORDS: Final = (
+    "no",
+    "one",
+    "two",
+    "three",
+    "four",
+    "five",
+    "six",
+    "seven",
+    "eight",
+    "nine",
+)
+_SIZE_UNITS: Final = (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10))
+_TIME_UNITS: Final = (("years", 365 * 86400), ("days", 86400), ("h", 3600), ("min", 60), ("s", 1))
+_MIN_UNIT_COUNT: Final = 2
 """An age uses the largest unit of which it has at least this many: 47 h, and then 2 days."""
 
 
-def number(count: int) -> str:
+def spell_number(count: int) -> str:
     """Spell out a small number: ``three``."""
-    return _NUMBERS[count] if count < len(_NUMBERS) else f"{count:,}"
+    return _NUMBER_WORDS[count] if count < len(_NUMBER_WORDS) else f"{count:,}"
 
 
-def members(count: int) -> str:
-    return f"{number(count)} member{'' if count == 1 else 's'}"
+def format_member_count(count: int) -> str:
+    return f"{spell_number(count)} member{'' if count == 1 else 's'}"
 
 
 def is_or_are(count: int) -> str:
     return "is" if count == 1 else "are"
 
 
-def listed(names: Iterable[str], joined: str = "and") -> str:
+def join_names(names: Iterable[str], conjunction: str = "and") -> str:
     """Join names: ``n1, n2 and n3``."""
     *first, last = names
-    return f"{', '.join(first)} {joined} {last}" if first else last
+    return f"{', '.join(first)} {conjunction} {last}" if first else last
 
 
-def sentence(text: str) -> str:
+def format_as_sentence(text: str) -> str:
     """Add a capital letter at the start and a full stop at the end."""
     return f"{text[:1].upper()}{text[1:]}."
 
 
-def seconds(value: float) -> str:
+def format_duration(value: float) -> str:
     """Format a duration: ``331 ms``."""
     if value >= 1:
         return f"{value:.3g}\xa0s" if value < 100 else f"{value:,.0f}\xa0s"
     return f"{value * 1000:.0f}\xa0ms" if value >= 0.001 else "under 1\xa0ms"
 
 
-def age(value: float) -> str:
+def format_age(value: float) -> str:
     """Format a time span in a single unit: ``64 days``."""
-    for unit, length in _AGES:
-        if value >= _TWICE * length:
-            return f"{int(value // length):,}\xa0{unit}"
+    for unit, scale in _TIME_UNITS:
+        if value >= _MIN_UNIT_COUNT * scale:
+            return f"{int(value // scale):,}\xa0{unit}"
     return f"{max(0, int(value))}\xa0s"
 
 
-def size(value: float) -> str:
+def format_size(value: float) -> str:
     """Format a size on disk: ``4.9 GiB``."""
-    for unit, length in _SPACES:
-        if value >= length:
-            figure = f"{value / length:.1f}" if value < 100 * length else f"{value / length:,.0f}"
-            return f"{figure.removesuffix('.0')}\xa0{unit}"
+    for unit, scale in _SIZE_UNITS:
+        if value >= scale:
+            amount = f"{value / scale:.1f}" if value < 100 * scale else f"{value / scale:,.0f}"
+            return f"{amount.removesuffix('.0')}\xa0{unit}"
     return f"{value:.0f}\xa0bytes"
 
 
-def traffic(value: float) -> str:
+def format_traffic_bytes(value: float) -> str:
     """Format an amount of network traffic: ``62 MB``."""
     if value >= 1e6:
         return f"{value / 1e6:,.0f}\xa0MB"
     return f"{value / 1e3:,.0f}\xa0kB"
 
 
-def percent(share: float) -> str:
-    return f"{share:.0%}"
+def format_percent(fraction: float) -> str:
+    return f"{fraction:.0%}"
 
 
-def part(share: float) -> str:
+def format_fraction(fraction: float) -> str:
     """Format a share, in words if possible: ``half``."""
     for word, exact in (("all", 1.0), ("half", 0.5), ("a third", 1 / 3)):
-        if abs(share - exact) < 0.04:
+        if abs(fraction - exact) < 0.04:
             return word
-    return percent(share)
+    return format_percent(fraction)
 
 
-def middle(values: Sequence[float]) -> float:
+def median_low(values: Sequence[float]) -> float:
     """Return the median, or the smaller of the two middle values."""
     return sorted(values)[(len(values) - 1) // 2]

@@ -16,60 +16,63 @@ import pytest
 
 from kvorum.commands.tools.ctl import check, transfer
 from kvorum.commands.tools.ctl.main import main
-from kvorum.commands.tools.ctl.tree import lines
-from kvorum.commands.tools.errors import Failure
-from tests.harness.binaries import Binaries
-from tests.harness.member import Member, MemberFactory
+from kvorum.commands.tools.ctl.tree import format_key_tree
+from kvorum.commands.tools.errors import CommandError
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.member import MemberFactory, MemberProcess
 
-from .twins import PROGRAM, QUICK_FLAGS, Printed, run_ours
+from .twins import FAST_SERVER_FLAGS, KVORUMCTL_COMMAND, CommandResult, run_kvorumctl
 
 
 @pytest.fixture(scope="module")
-def server(new_reference: Binaries, module_members: MemberFactory) -> Member:
-    return module_members(new_reference.etcd, flags=QUICK_FLAGS).start()
+def server(etcd37: EtcdBinaries, module_members: MemberFactory) -> MemberProcess:
+    return module_members(etcd37.etcd, flags=FAST_SERVER_FLAGS).start()
 
 
-def run(server: Member, *args: str, given: bytes = b"", **environ: str) -> Printed:
-    return run_ours(["--endpoints", server.endpoint, *args], given, environ)
+def run_ctl(server: MemberProcess, *args: str, stdin: bytes = b"", **environ: str) -> CommandResult:
+    return run_kvorumctl(["--endpoints", server.endpoint, *args], stdin, environ)
 
 
 # --- health ------------------------------------------------------------------------------------
 
 
-def test_waiting_until_all_are_healthy(new_reference: Binaries, members: MemberFactory) -> None:
+def test_health_waits_until_all_members_are_healthy(
+    etcd37: EtcdBinaries, members: MemberFactory
+) -> None:
     """As between two restarts: the member has only just been told to start."""
-    member = members(new_reference.etcd, flags=QUICK_FLAGS)
+    member = members(etcd37.etcd, flags=FAST_SERVER_FLAGS)
     member.spawn()
-    assert run(member, "endpoint", "health", "--cluster", "--wait", "1m").code == 0
+    assert run_ctl(member, "endpoint", "health", "--cluster", "--wait", "1m").code == 0
     assert (
-        run(member, "member", "add", "b", "--learner", "--peer-urls=http://127.0.0.1:9").code == 0
+        run_ctl(member, "member", "add", "b", "--learner", "--peer-urls=http://127.0.0.1:9").code
+        == 0
     )
-    done = run(member, "endpoint", "health", "--cluster", "--wait", "300ms")
-    assert (done.out, done.code) == (b"", 1)
-    assert "http://127.0.0.1:9, has not started" in done.error
+    result = run_ctl(member, "endpoint", "health", "--cluster", "--wait", "300ms")
+    assert (result.out, result.code) == (b"", 1)
+    assert "http://127.0.0.1:9, has not started" in result.error
     member.stop()
-    done = run(member, "endpoint", "health", "--cluster", "--wait", "300ms")
-    assert (done.out, done.code) == (b"", 1)
+    result = run_ctl(member, "endpoint", "health", "--cluster", "--wait", "300ms")
+    assert (result.out, result.code) == (b"", 1)
 
 
 # --- backups ------------------------------------------------------------------------------------
 
 
-def test_a_backup_replaces_no_pipe(tmp_path: Path) -> None:
+def test_snapshot_save_does_not_overwrite_pipe(tmp_path: Path) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
-    done = run_ours(["--endpoints", "127.0.0.1:1", "snapshot", "save", str(pipe)], b"", {})
-    assert f"could not open {pipe} (open {pipe}: exists and is not a regular file)" in done.error
-    assert done.code == 5
+    result = run_kvorumctl(["--endpoints", "127.0.0.1:1", "snapshot", "save", str(pipe)], b"", {})
+    assert f"could not open {pipe} (open {pipe}: exists and is not a regular file)" in result.error
+    assert result.code == 5
     assert pipe.is_fifo()
 
 
 # --- tree ---------------------------------------------------------------------------------------
 
 
-def test_a_tree_of_keys() -> None:
+def test_tree_groups_keys_by_prefix() -> None:
     keys = ["/r/a/1", "/r/a/2", "/r/b", "a", "a-x", "a/b/c", "a/d", "z/"]
-    assert list(lines(keys)) == [
+    assert list(format_key_tree(keys)) == [
         "/r/",
         "  a/",
         "    1",
@@ -84,7 +87,7 @@ def test_a_tree_of_keys() -> None:
         "z/",
         "  ",
     ]
-    assert list(lines(keys, depth=1)) == [
+    assert list(format_key_tree(keys, depth=1)) == [
         *("/r/", "  (3 keys)", "a", "a-x", "a/", "  (2 keys)", "z/", "  (1 key)"),
     ]
 
@@ -92,48 +95,48 @@ def test_a_tree_of_keys() -> None:
 # --- edit ---------------------------------------------------------------------------------------
 
 
-def test_a_value_is_edited(server: Member) -> None:
-    run(server, "put", "edited", "old")
-    assert run(server, "edit", "edited", EDITOR="sed -i s/old/new/").code == 0
-    assert run(server, "get", "edited").out == b"edited\nnew\n"
-    assert b"Nothing" in run(server, "edit", "edited", EDITOR="true").out
-    assert run(server, "edit", "edited", EDITOR="false").code == 1
-    assert "EDITOR" in run(server, "edit", "edited", EDITOR="missing-editor").error
+def test_edit_changes_value(server: MemberProcess) -> None:
+    run_ctl(server, "put", "edited", "old")
+    assert run_ctl(server, "edit", "edited", EDITOR="sed -i s/old/new/").code == 0
+    assert run_ctl(server, "get", "edited").out == b"edited\nnew\n"
+    assert b"Nothing" in run_ctl(server, "edit", "edited", EDITOR="true").out
+    assert run_ctl(server, "edit", "edited", EDITOR="false").code == 1
+    assert "EDITOR" in run_ctl(server, "edit", "edited", EDITOR="missing-editor").error
 
 
-def test_a_new_key_is_edited(server: Member) -> None:
-    done = run(server, "edit", "made.json", EDITOR="sh -c 'echo text > $0'")
-    assert done.out == b"OK\n"
-    assert run(server, "get", "made.json").out == b"made.json\ntext\n"
+def test_edit_creates_missing_key(server: MemberProcess) -> None:
+    result = run_ctl(server, "edit", "made.json", EDITOR="sh -c 'echo text > $0'")
+    assert result.out == b"OK\n"
+    assert run_ctl(server, "get", "made.json").out == b"made.json\ntext\n"
 
 
-def test_an_edited_key_keeps_its_lease(server: Member) -> None:
-    lease = run(server, "lease", "grant", "100").out.split()[1].decode()
-    run(server, "put", "leased", "old", "--lease", lease)
-    run(server, "edit", "leased", EDITOR="sed -i s/old/new/")
-    assert b"attached keys([leased])" in run(server, "lease", "timetolive", lease, "--keys").out
+def test_edited_key_keeps_its_lease(server: MemberProcess) -> None:
+    lease = run_ctl(server, "lease", "grant", "100").out.split()[1].decode()
+    run_ctl(server, "put", "leased", "old", "--lease", lease)
+    run_ctl(server, "edit", "leased", EDITOR="sed -i s/old/new/")
+    assert b"attached keys([leased])" in run_ctl(server, "lease", "timetolive", lease, "--keys").out
 
 
-def test_an_edit_does_not_overwrite_somebody_else(server: Member, tmp_path: Path) -> None:
-    run(server, "put", "shared", "old")
-    command = [*PROGRAM, "--endpoints", server.endpoint, "put", "shared", "theirs"]
+def test_edit_does_not_overwrite_concurrent_change(server: MemberProcess, tmp_path: Path) -> None:
+    run_ctl(server, "put", "shared", "old")
+    command = [*KVORUMCTL_COMMAND, "--endpoints", server.endpoint, "put", "shared", "theirs"]
     editor = tmp_path / "editor.py"
     editor.write_text(
         "import subprocess, sys\nopen(sys.argv[1], 'w').write('ours')\n"
         f"subprocess.run({command!r}, check=True)\n"
     )
-    done = run(server, "edit", "shared", EDITOR=f"{sys.executable} {editor}")
-    assert done.code == 1
-    assert "another client has changed shared" in done.error
-    kept = Path(done.error.split()[-1])
-    assert kept.read_text() == "ours"
-    kept.unlink()
-    assert run(server, "get", "shared").out == b"shared\ntheirs\n"
+    result = run_ctl(server, "edit", "shared", EDITOR=f"{sys.executable} {editor}")
+    assert result.code == 1
+    assert "another client has changed shared" in result.error
+    saved_edit = Path(result.error.split()[-1])
+    assert saved_edit.read_text() == "ours"
+    saved_edit.unlink()
+    assert run_ctl(server, "get", "shared").out == b"shared\ntheirs\n"
 
 
 # --- export, import -----------------------------------------------------------------------------
 
-PAIRS = {
+EXPORT_DATA = {
     b"x/text": "ä <\n\"' # : yes".encode(),
     b"x/empty": b"",
     b"x/yes": b"yes",
@@ -143,63 +146,64 @@ PAIRS = {
 }
 
 
-@pytest.mark.parametrize("form", ["json", "yaml"])
-def test_what_is_exported_is_imported(server: Member, form: str) -> None:
-    for key, value in PAIRS.items():
-        assert run(server, "put", os.fsdecode(key), given=value or b"\n").code == 0
+@pytest.mark.parametrize("file_format", ["json", "yaml"])
+def test_export_and_import_round_trip(server: MemberProcess, file_format: str) -> None:
+    for key, value in EXPORT_DATA.items():
+        assert run_ctl(server, "put", os.fsdecode(key), stdin=value or b"\n").code == 0
         if not value:
-            assert run(server, "put", os.fsdecode(key), "").code == 0
-    exported = run(server, "export", "x/", "--as", form)
+            assert run_ctl(server, "put", os.fsdecode(key), "").code == 0
+    exported = run_ctl(server, "export", "x/", "--as", file_format)
     assert exported.code == 0, exported
-    assert dict(transfer.read_file(exported.out)) == PAIRS
-    relative = run(server, "export", "x/", "--as", form, "--relative")
-    done = run(server, "import", "--prefix", f"y{form}/", given=relative.out)
-    assert done.out == b"%d keys written\n" % len(PAIRS)
-    copied = run(server, "get", f"y{form}/", "--prefix").out
-    assert copied.replace(f"y{form}/".encode(), b"x/") == run(server, "get", "x/", "--prefix").out
+    assert dict(transfer.parse_import_file(exported.out)) == EXPORT_DATA
+    relative = run_ctl(server, "export", "x/", "--as", file_format, "--relative")
+    result = run_ctl(server, "import", "--prefix", f"y{file_format}/", stdin=relative.out)
+    assert result.out == b"%d keys written\n" % len(EXPORT_DATA)
+    copied = run_ctl(server, "get", f"y{file_format}/", "--prefix").out
+    assert (
+        copied.replace(f"y{file_format}/".encode(), b"x/")
+        == run_ctl(server, "get", "x/", "--prefix").out
+    )
 
 
 @pytest.mark.parametrize(
     "text", [b"[1]", b"{1: a}", b"a: 1", b'{"": "a"}', b"a: [", b'{"a": {"base64": "?"}}', b"\xff"]
 )
-def test_a_file_that_is_no_export_is_refused(text: bytes) -> None:
-    with pytest.raises(Failure) as raised:
-        transfer.read_file(text)
+def test_import_rejects_invalid_file(text: bytes) -> None:
+    with pytest.raises(CommandError) as raised:
+        transfer.parse_import_file(text)
     assert raised.value.code == 3
 
 
-def test_many_keys_are_imported_in_batches(server: Member) -> None:
-    many = {f"many/{number:04}": "x" * 3000 for number in range(700)}
-    done = run(server, "import", given=json.dumps(many).encode())
-    assert done.out == b"700 keys written\n"
-    assert json.loads(run(server, "export", "many/").out) == many
-    assert run(server, "tree", "many/", "--depth", "1").out == b"many/\n  (700 keys)\n"
+def test_many_keys_are_imported_in_batches(server: MemberProcess) -> None:
+    data = {f"many/{number:04}": "x" * 3000 for number in range(700)}
+    result = run_ctl(server, "import", stdin=json.dumps(data).encode())
+    assert result.out == b"700 keys written\n"
+    assert json.loads(run_ctl(server, "export", "many/").out) == data
+    assert run_ctl(server, "tree", "many/", "--depth", "1").out == b"many/\n  (700 keys)\n"
 
 
-def test_a_server_may_take_fewer_keys_in_a_transaction(
-    kvorum: Path, members: MemberFactory
-) -> None:
-    server = members(kvorum, flags=[*QUICK_FLAGS, "--max-txn-ops=3"]).start()
+def test_import_and_undo_adapt_to_low_max_txn_ops(kvorum: Path, members: MemberFactory) -> None:
+    server = members(kvorum, flags=[*FAST_SERVER_FLAGS, "--max-txn-ops=3"]).start()
     for value in ("old", "new"):
         text = json.dumps({f"k{number}": value for number in range(20)}).encode()
-        assert run(server, "import", given=text).out == b"20 keys written\n"
-    first = json.loads(run(server, "get", "k0", "-w", "json").out)["kvs"][0]["mod_revision"]
-    done = run(server, "undo", "k", f"--at={first - 1}", "--yes")
-    assert done.code == 0, done
-    assert set(json.loads(run(server, "export", "k").out).values()) == {"old"}
+        assert run_ctl(server, "import", stdin=text).out == b"20 keys written\n"
+    first = json.loads(run_ctl(server, "get", "k0", "-w", "json").out)["kvs"][0]["mod_revision"]
+    result = run_ctl(server, "undo", "k", f"--at={first - 1}", "--yes")
+    assert result.code == 0, result
+    assert set(json.loads(run_ctl(server, "export", "k").out).values()) == {"old"}
 
 
 # --- completion, top, check ---------------------------------------------------------------------
 
 
-def test_keys_are_completed_part_by_part(server: Member) -> None:
+def test_keys_are_completed_one_segment_at_a_time(server: MemberProcess) -> None:
     for key in ("c/app/db/host", "c/app/db/port", "c/app/theme", "c/apple"):
-        run(server, "put", key, "v")
+        run_ctl(server, "put", key, "v")
 
     def complete(*words: str) -> list[str]:
-        done = run_ours(["__complete", *words], b"", {"ETCDCTL_ENDPOINTS": server.endpoint})
-        assert done.code == 0
-        return [line.partition("\t")[0] for line in done.out.decode().splitlines()]
+        result = run_kvorumctl(["__complete", *words], b"", {"ETCDCTL_ENDPOINTS": server.endpoint})
+        assert result.code == 0
+        return [line.partition("\t")[0] for line in result.out.decode().splitlines()]
 
     assert complete("get", "c/ap") == ["c/app/", "c/apple"]
     assert complete("get", "-w", "json", "c/app/") == ["c/app/db/", "c/app/theme"]
@@ -207,36 +211,36 @@ def test_keys_are_completed_part_by_part(server: Member) -> None:
     assert complete("get", "missing") == []
 
 
-def test_check_perf_judges(
-    server: Member, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+def test_check_perf_reports_result_and_cleans_up(
+    server: MemberProcess, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(check, "SECONDS", 0.5)
+    monkeypatch.setattr(check, "PERF_DURATION_SECONDS", 0.5)
     code = main(
         ["--endpoints", server.endpoint, "check", "perf", "--auto-compact", "--auto-defrag"]
     )
     text = capfd.readouterr().out
     assert "Throughput" in text
     assert code == (0 if text.endswith("\nPASS\n") else 1)
-    assert not run(server, "get", "/etcdctl-check-perf/", "--prefix").out
-    run(server, "put", "p/1", "x")
-    assert run(server, "check", "perf", "--prefix", "p/").code == 3
+    assert not run_ctl(server, "get", "/etcdctl-check-perf/", "--prefix").out
+    run_ctl(server, "put", "p/1", "x")
+    assert run_ctl(server, "check", "perf", "--prefix", "p/").code == 3
 
 
-def test_a_slow_clean_up_says_nothing_of_the_writes(
-    server: Member, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+def test_slow_cleanup_does_not_affect_measured_throughput(
+    server: MemberProcess, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     """It has its own time, and is not counted as theirs."""
-    spent = 0.0
+    clock_offset = 0.0
 
-    async def slow(*args: Any) -> None:
-        nonlocal spent
+    async def slow_clean_up(*args: Any) -> None:
+        nonlocal clock_offset
         await clean_up(*args)
-        spent += 1e6
+        clock_offset += 1e6
 
-    clean_up = check._clean_up
-    monkeypatch.setattr(check, "SECONDS", 0.1)
-    monkeypatch.setattr(check, "monotonic", lambda: monotonic() + spent)
-    monkeypatch.setattr(check, "_clean_up", slow)
+    clean_up = check._clean_up_test_keys
+    monkeypatch.setattr(check, "PERF_DURATION_SECONDS", 0.1)
+    monkeypatch.setattr(check, "monotonic", lambda: monotonic() + clock_offset)
+    monkeypatch.setattr(check, "_clean_up_test_keys", slow_clean_up)
     main(["--endpoints", server.endpoint, "check", "perf"])
     text = capfd.readouterr().out
     assert " writes/s" in text
@@ -246,68 +250,72 @@ def test_a_slow_clean_up_says_nothing_of_the_writes(
 # --- people and scripts -------------------------------------------------------------------------
 
 
-def on_terminal(*args: str, width: int = 200, quits_after: bytes = b"") -> str:
+def run_in_terminal(*args: str, width: int = 200, quit_after: bytes = b"") -> str:
     """What people see. They press q when they have seen something."""
-    ours, theirs = pty.openpty()
-    termios.tcsetwinsize(theirs, (50, width))
-    process = subprocess.Popen([*PROGRAM, *args], stdin=theirs, stdout=theirs, stderr=theirs)
-    os.close(theirs)
-    shown = b""
+    master_fd, slave_fd = pty.openpty()
+    termios.tcsetwinsize(slave_fd, (50, width))
+    process = subprocess.Popen(
+        [*KVORUMCTL_COMMAND, *args], stdin=slave_fd, stdout=slave_fd, stderr=slave_fd
+    )
+    os.close(slave_fd)
+    output = b""
     try:
-        while data := os.read(ours, 4096):
-            shown += data
-            if quits_after and quits_after in shown:
-                os.write(ours, b"q")
-                quits_after = b""
+        while data := os.read(master_fd, 4096):
+            output += data
+            if quit_after and quit_after in output:
+                os.write(master_fd, b"q")
+                quit_after = b""
     except OSError:  # the other side is closed
         pass
     process.wait(10)
-    os.close(ours)
-    return shown.decode()
+    os.close(master_fd)
+    return output.decode()
 
 
-def test_people_get_tables_and_advice(server: Member) -> None:
-    listed = ("--endpoints", server.endpoint, "member", "list")
-    assert on_terminal(*listed).startswith("┌")
-    assert ", started, m, " in on_terminal(*listed, width=60)
-    assert ", started, m, " in on_terminal(*listed, "-w", "simple")
-    missing = on_terminal("--endpoints", "127.0.0.1:1", "--command-timeout", "200ms", "get", "a")
-    assert "Check that it is running" in missing
-    script = run_ours(
+def test_tables_and_hints_appear_only_on_terminal(server: MemberProcess) -> None:
+    args = ("--endpoints", server.endpoint, "member", "list")
+    assert run_in_terminal(*args).startswith("┌")
+    assert ", started, m, " in run_in_terminal(*args, width=60)
+    assert ", started, m, " in run_in_terminal(*args, "-w", "simple")
+    unreachable = run_in_terminal(
+        "--endpoints", "127.0.0.1:1", "--command-timeout", "200ms", "get", "a"
+    )
+    assert "Check that it is running" in unreachable
+    piped = run_kvorumctl(
         ["--endpoints", "127.0.0.1:1", "--command-timeout", "200ms", "get", "a"], b"", {}
     )
-    assert script.error.startswith("Error: context deadline exceeded (")
-    assert script.error.count("\n") == 1
-    assert script.code == 1
+    assert piped.error.startswith("Error: context deadline exceeded (")
+    assert piped.error.count("\n") == 1
+    assert piped.code == 1
 
 
-def test_top_is_a_live_page(server: Member) -> None:
+def test_top_runs_full_screen_until_quit(server: MemberProcess) -> None:
     args = ("--endpoints", server.endpoint, "top", "--interval", "100ms")
-    shown = on_terminal(*args, quits_after=b"q: quit")
-    assert "1 of 1 members responding" in shown
-    assert shown.endswith("\x1b[?1049l")  # back to what was there before
+    output = run_in_terminal(*args, quit_after=b"q: quit")
+    assert "1 of 1 members responding" in output
+    assert output.endswith("\x1b[?1049l")  # back to what was there before
 
 
-def test_debug_tells_the_flags_without_secrets(server: Member) -> None:
-    done = run(server, "get", "a", "--debug", "--user", "root:secret", "--dial-timeout", "1s")
-    assert f"ETCDCTL_ENDPOINTS=[{server.endpoint}]\n" in done.error
-    assert "ETCDCTL_DIAL_TIMEOUT=1s\n" in done.error
-    assert "secret" not in done.error
+def test_debug_prints_flags_without_secrets(server: MemberProcess) -> None:
+    result = run_ctl(server, "get", "a", "--debug", "--user", "root:secret", "--dial-timeout", "1s")
+    assert f"ETCDCTL_ENDPOINTS=[{server.endpoint}]\n" in result.error
+    assert "ETCDCTL_DIAL_TIMEOUT=1s\n" in result.error
+    assert "secret" not in result.error
 
 
-def test_a_get_loads_only_what_it_needs(server: Member) -> None:
-    program = (
+def test_get_imports_only_required_modules(server: MemberProcess) -> None:
+    script = (
         "import sys; from kvorum.commands.tools.ctl.main import main; main(); print(*sys.modules)"
     )
-    done = subprocess.run(
-        [sys.executable, "-c", program, "--endpoints", server.endpoint, "get", "missing"],
+    result = subprocess.run(
+        [sys.executable, "-c", script, "--endpoints", server.endpoint, "get", "missing"],
         capture_output=True,
         text=True,
         check=True,
     )
-    loaded = set(done.stdout.split())
+    loaded = set(result.stdout.split())
     assert "kvorum.commands.tools.ctl.keys" in loaded
-    dear = {"argparse", "asyncio", "dataclasses", "json", "ssl", "subprocess", "yaml"}
-    assert not loaded & dear
-    ours = {name for name in loaded if name.startswith("kvorum.commands.tools.ctl.")}
-    assert len(ours) <= 6, ours
+    slow_imports = {"argparse", "asyncio", "dataclasses", "json", "ssl", "subprocess", "yaml"}
+    assert not loaded & slow_imports
+    ctl_modules = {name for name in loaded if name.startswith("kvorum.commands.tools.ctl.")}
+    assert len(ctl_modules) <= 6, ctl_modules

@@ -9,52 +9,52 @@ from collections.abc import Iterable, Iterator
 
 import pytest
 
-from tests.harness.binaries import Binaries
-from tests.harness.member import Member, MemberFactory
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.member import MemberFactory, MemberProcess
 from tests.harness.wait import wait_for
 
-from .twins import FORMATS, Printed, Twins, run_ours
+from .twins import OUTPUT_FORMATS, CommandResult, EtcdPair, run_kvorumctl
 
-Case = str | tuple[str, str]
+CommandCase = str | tuple[str, str]
 """A line of arguments, and what stands on standard input. ``-w *`` stands for each format."""
 
 
 @pytest.fixture(scope="module")
-def twins(new_reference: Binaries, module_members: MemberFactory) -> Twins:
-    return Twins(new_reference, module_members)
+def etcd_pair(etcd37: EtcdBinaries, module_members: MemberFactory) -> EtcdPair:
+    return EtcdPair(etcd37, module_members)
 
 
-def compare(twins: Twins, cases: Iterable[Case], **environ: str) -> None:
+def assert_same_output(etcd_pair: EtcdPair, cases: Iterable[CommandCase], **environ: str) -> None:
     """Run all, in order, and tell all differences."""
-    found = [
+    differences = [
         difference
-        for line, given in _spread(cases)
-        if (difference := twins.difference(shlex.split(line), given.encode(), **environ))
+        for line, stdin in _expand_formats(cases)
+        if (difference := etcd_pair.diff_output(shlex.split(line), stdin.encode(), **environ))
     ]
-    assert not found, "\n\n".join(found)
+    assert not differences, "\n\n".join(differences)
 
 
-def _spread(cases: Iterable[Case]) -> Iterator[tuple[str, str]]:
+def _expand_formats(cases: Iterable[CommandCase]) -> Iterator[tuple[str, str]]:
     for case in cases:
-        line, given = (case, "") if isinstance(case, str) else case
+        line, stdin = (case, "") if isinstance(case, str) else case
         if "-w *" not in line:
-            yield line, given
+            yield line, stdin
             continue
-        for name in FORMATS:
-            yield line.replace("-w *", f"-w {name}"), given
+        for name in OUTPUT_FORMATS:
+            yield line.replace("-w *", f"-w {name}"), stdin
 
 
-def each_change(line: str, given: str = "") -> Iterator[Case]:
+def expand_mutating_command(line: str, stdin: str = "") -> Iterator[CommandCase]:
     """A command that changes something, in the formats that it has. For others etcdctl does it all
     the same, and then fails."""
-    return ((f"{line} -w {name}", given) for name in FORMATS if name != "table")
+    return ((f"{line} -w {name}", stdin) for name in OUTPUT_FORMATS if name != "table")
 
 
-def test_get(twins: Twins) -> None:
-    compare(
-        twins,
+def test_get_matches_etcdctl(etcd_pair: EtcdPair) -> None:
+    assert_same_output(
+        etcd_pair,
         [
-            *each_change("put a 'x y'"),
+            *expand_mutating_command("put a 'x y'"),
             "put a/b 2",
             "put a/c 1",
             r"put q '\"<&>ä'",
@@ -110,11 +110,11 @@ def test_get(twins: Twins) -> None:
     )
 
 
-def test_put_and_delete(twins: Twins) -> None:
-    compare(
-        twins,
+def test_put_and_delete_match_etcdctl(etcd_pair: EtcdPair) -> None:
+    assert_same_output(
+        etcd_pair,
         [
-            *each_change("put k v --prev-kv"),
+            *expand_mutating_command("put k v --prev-kv"),
             "put k v --prev-kv --hex",
             "put k2 v --prev-kv -w fields",
             ("put k", "from standard input"),
@@ -132,7 +132,7 @@ def test_put_and_delete(twins: Twins) -> None:
             "put k v --lease zz",
             "put k v --lease 12",
             "put k v --lease=0",
-            *each_change("del missing"),
+            *expand_mutating_command("del missing"),
             "put k3 v",
             "del k --prev-kv",
             "del k2 --prev-kv -w json",
@@ -160,21 +160,21 @@ def test_put_and_delete(twins: Twins) -> None:
     )
 
 
-def test_a_range_is_deleted_after_a_warning(twins: Twins) -> None:
-    theirs, ours = twins.run(["del", "r1", "r3"])
-    assert ours == theirs
-    assert "Warning: Keys between" in ours.error
+def test_range_delete_prints_warning(etcd_pair: EtcdPair) -> None:
+    expected, actual = etcd_pair.run_both(["del", "r1", "r3"])
+    assert actual == expected
+    assert "Warning: Keys between" in actual.error
 
 
-def test_transactions(twins: Twins) -> None:
-    holds = 'mod("t") > "0"\n'
-    steps = '\nput t2 "some val"\nget t\ndel missing --prev-kv\n\nput x y\n\n'
-    compare(
-        twins,
+def test_txn_matches_etcdctl(etcd_pair: EtcdPair) -> None:
+    condition = 'mod("t") > "0"\n'
+    operations = '\nput t2 "some val"\nget t\ndel missing --prev-kv\n\nput x y\n\n'
+    assert_same_output(
+        etcd_pair,
         [
             "put t v1",
-            *each_change("txn", holds + steps),
-            *each_change("txn", 'value("t") = "zz"\n' + steps),
+            *expand_mutating_command("txn", condition + operations),
+            *expand_mutating_command("txn", 'value("t") = "zz"\n' + operations),
             ("txn", '\nput "a b" "c\\\\nd"\nget "a b"\nput \'a c\' \'"\'\n\n\n'),
             ("txn", "\nget t --prefix --keys-only\nget t --count-only\nget t\n\n\n"),
             ("txn", '\nput t "x\\x41\\u00e4\\t\\101"\nget t2\n\n\n'),
@@ -187,7 +187,7 @@ def test_transactions(twins: Twins) -> None:
             ("txn", 'c("t") > "0"\ncreate("t") != "0"\nm("t") > "0"\nver("t") = "1"\n\n\n\n'),
             ("txn", '  version("t")   =   "1"  \n\n  get   t \n\n\n'),
             ("txn", "value(`t`) = `v1`\r\n\r\nget t\r\n\r\n\r\n"),
-            ("txn -i", holds + "\n\n\n"),
+            ("txn -i", condition + "\n\n\n"),
             ("txn", ""),
             ("txn", "xx\n"),
             ("txn", 'mod("t") >\n\n'),
@@ -209,12 +209,12 @@ def test_transactions(twins: Twins) -> None:
     )
 
 
-def test_leases(twins: Twins) -> None:
-    compare(
-        twins,
+def test_lease_commands_match_etcdctl(etcd_pair: EtcdPair) -> None:
+    assert_same_output(
+        etcd_pair,
         [
             "lease list -w *",
-            *each_change("lease grant 100"),
+            *expand_mutating_command("lease grant 100"),
             "lease grant",
             "lease grant x",
             "lease grant 99999999999",
@@ -234,15 +234,15 @@ def test_leases(twins: Twins) -> None:
     )
 
 
-def _difference_with(twins: Twins, line: str, ids: list[str]) -> str:
-    """As `Twins.difference`, for a command about something that has another id on each server."""
-    twins.ids = ids
-    return twins.difference(line.split())
+def _diff_with_ids(etcd_pair: EtcdPair, line: str, ids: list[str]) -> str:
+    """As `EtcdPair.diff_output`, for a command about something that has another id on each server."""
+    etcd_pair.ids = ids
+    return etcd_pair.diff_output(line.split())
 
 
-def test_members(twins: Twins) -> None:
-    compare(
-        twins,
+def test_member_commands_match_etcdctl(etcd_pair: EtcdPair) -> None:
+    assert_same_output(
+        etcd_pair,
         [
             "member list -w *",
             "member list --hex -w *",
@@ -269,52 +269,61 @@ def test_members(twins: Twins) -> None:
     )
 
 
-def test_a_learner_comes_and_goes(twins: Twins) -> None:
+def test_adding_and_removing_learner_matches_etcdctl(etcd_pair: EtcdPair) -> None:
     """Each server gives it an id of its own, by which members are sorted."""
-    found = []
-    for port, more in enumerate(("-w simple", "-w json", "-w json --hex"), 1):
+    differences = []
+    for port, flags in enumerate(("-w simple", "-w json", "-w json --hex"), 1):
         urls = f"--peer-urls http://127.0.0.1:{port},http://localhost:{port}"
-        theirs, ours = twins.run(f"member add n {urls} --learner {more}".split())
-        assert parts(twins, twins.theirs, theirs) == parts(twins, twins.ours, ours)
-        ids = [_learner(printed) for printed in twins.run(["member", "list", "-w", "simple"])]
-        found.append(_difference_with(twins, "member promote ID", ids))
-        update = f"member update ID --peer-urls http://[::1]:3 {more}"
+        expected, actual = etcd_pair.run_both(f"member add n {urls} --learner {flags}".split())
+        assert sorted_output_tokens(
+            etcd_pair, etcd_pair.etcdctl_server, expected
+        ) == sorted_output_tokens(etcd_pair, etcd_pair.kvorumctl_server, actual)
+        ids = [
+            _parse_learner_id(result)
+            for result in etcd_pair.run_both(["member", "list", "-w", "simple"])
+        ]
+        differences.append(_diff_with_ids(etcd_pair, "member promote ID", ids))
+        update = f"member update ID --peer-urls http://[::1]:3 {flags}"
         if ids[0] == ids[1]:  # both have added it in the same second
-            found.append(_difference_with(twins, update, ids))
+            differences.append(_diff_with_ids(etcd_pair, update, ids))
         else:
-            theirs, ours = twins.run(update.split())
-            assert parts(twins, twins.theirs, theirs) == parts(twins, twins.ours, ours)
-        found.append(_difference_with(twins, f"member remove ID {more}", ids))
-    assert not any(found), "\n\n".join(filter(None, found))
+            expected, actual = etcd_pair.run_both(update.split())
+            assert sorted_output_tokens(
+                etcd_pair, etcd_pair.etcdctl_server, expected
+            ) == sorted_output_tokens(etcd_pair, etcd_pair.kvorumctl_server, actual)
+        differences.append(_diff_with_ids(etcd_pair, f"member remove ID {flags}", ids))
+    assert not any(differences), "\n\n".join(filter(None, differences))
 
 
-def parts(twins: Twins, member: Member, printed: Printed) -> list[str]:
+def sorted_output_tokens(
+    etcd_pair: EtcdPair, member: MemberProcess, result: CommandResult
+) -> list[str]:
     """What an output consists of, in any order."""
-    assert printed.code == 0, printed
-    text = twins.plain(member, printed.out).decode()
+    assert result.code == 0, result
+    text = etcd_pair.normalize_output(member, result.out).decode()
     return sorted(re.split(r'(?:"members":\[)|[,{}\n\]"]+', text))
 
 
-def _learner(printed: Printed) -> str:
-    [line] = [line for line in printed.out.decode().splitlines() if "unstarted" in line]
+def _parse_learner_id(result: CommandResult) -> str:
+    [line] = [line for line in result.out.decode().splitlines() if "unstarted" in line]
     return line.partition(",")[0]
 
 
 @pytest.mark.parametrize(
     "endpoints", ["ftp://127.0.0.1:1", "http://127.0.0.1:1:2", "127.0.0.1:x", ""]
 )
-def test_endpoints_that_are_none(twins: Twins, endpoints: str) -> None:
+def test_invalid_endpoints_fail_with_same_exit_code(etcd_pair: EtcdPair, endpoints: str) -> None:
     """The texts differ: etcdctl goes on trying, and tells that its time has run out."""
     args = [f"--endpoints={endpoints}", "--command-timeout=200ms", "get", "a"]
-    theirs = subprocess.run([twins.etcdctl, *args], capture_output=True, check=False)
-    ours = run_ours(args, b"", {})
-    assert ours.code == theirs.returncode
-    assert ours.error.startswith("Error: ")
+    expected = subprocess.run([etcd_pair.etcdctl, *args], capture_output=True, check=False)
+    actual = run_kvorumctl(args, b"", {})
+    assert actual.code == expected.returncode
+    assert actual.error.startswith("Error: ")
 
 
-def test_endpoints(twins: Twins) -> None:
-    compare(
-        twins,
+def test_endpoint_commands_match_etcdctl(etcd_pair: EtcdPair) -> None:
+    assert_same_output(
+        etcd_pair,
         [
             "endpoint status -w json",
             "endpoint status -w fields",
@@ -341,9 +350,9 @@ def test_endpoints(twins: Twins) -> None:
     )
 
 
-def test_downgrades(twins: Twins) -> None:
-    compare(
-        twins,
+def test_downgrade_commands_match_etcdctl(etcd_pair: EtcdPair) -> None:
+    assert_same_output(
+        etcd_pair,
         [
             "downgrade validate 3.6 -w *",
             "downgrade validate 3.6.0",
@@ -355,19 +364,29 @@ def test_downgrades(twins: Twins) -> None:
             "downgrade cancel x",
         ],
     )
-    for form in ("simple", "json", "protobuf"):
+    for output_format in ("simple", "json", "protobuf"):
         # A cluster may have got its lower version before the downgrade was cancelled.
-        wait_for(lambda: all(map(_is_at_3_7, (twins.theirs, twins.ours))), "version 3.7 again")
-        compare(twins, [f"downgrade enable 3.6 -w {form}", f"downgrade cancel -w {form}"])
+        wait_for(
+            lambda: all(
+                map(
+                    _has_cluster_version_3_7, (etcd_pair.etcdctl_server, etcd_pair.kvorumctl_server)
+                )
+            ),
+            "version 3.7 again",
+        )
+        assert_same_output(
+            etcd_pair,
+            [f"downgrade enable 3.6 -w {output_format}", f"downgrade cancel -w {output_format}"],
+        )
 
 
-def _is_at_3_7(member: Member) -> bool:
-    return b'"etcdcluster":"3.7' in member.http("/version")[1]
+def _has_cluster_version_3_7(member: MemberProcess) -> bool:
+    return b'"etcdcluster":"3.7' in member.http_get("/version")[1]
 
 
-def test_roles_and_users(twins: Twins) -> None:
-    compare(
-        twins,
+def test_role_and_user_commands_match_etcdctl(etcd_pair: EtcdPair) -> None:
+    assert_same_output(
+        etcd_pair,
         [
             "role add r1",
             "role add r2 -w json",
@@ -383,7 +402,7 @@ def test_roles_and_users(twins: Twins) -> None:
             "role grant-permission r1 readwrite m --from-key",
             "role grant-permission r1 READ ''",
             "role grant-permission r1 read '' --prefix",
-            *each_change("role grant-permission r1 readwrite zz"),
+            *expand_mutating_command("role grant-permission r1 readwrite zz"),
             "role grant-permission r1 bad m",
             "role grant-permission r1 read k --prefix --from-key",
             "role grant-permission r1 read k z --prefix",
@@ -424,7 +443,7 @@ def test_roles_and_users(twins: Twins) -> None:
             "user add a b",
             "user get u1 -w *",
             "user grant-role u1 r1",
-            *each_change("user grant-role u1 r4"),
+            *expand_mutating_command("user grant-role u1 r4"),
             "user grant-role u1 missing",
             "user grant-role u1",
             "user get u1 -w *",
@@ -436,7 +455,7 @@ def test_roles_and_users(twins: Twins) -> None:
             "user get",
             "user list -w *",
             "user list x",
-            *each_change("user passwd u2 --interactive=false", "pw2\n"),
+            *expand_mutating_command("user passwd u2 --interactive=false", "pw2\n"),
             ("user passwd u2", "pw2\npw2\n"),
             ("user passwd missing --interactive=false", "pw2\n"),
             "user passwd",
@@ -451,9 +470,9 @@ def test_roles_and_users(twins: Twins) -> None:
     )
 
 
-def test_other_commands(twins: Twins) -> None:
-    compare(
-        twins,
+def test_miscellaneous_commands_match_etcdctl(etcd_pair: EtcdPair) -> None:
+    assert_same_output(
+        etcd_pair,
         [
             "nonsense",
             "--nonsense",
@@ -486,9 +505,9 @@ def test_other_commands(twins: Twins) -> None:
     )
 
 
-def test_flags_of_all_commands(twins: Twins) -> None:
-    compare(
-        twins,
+def test_global_flags_match_etcdctl(etcd_pair: EtcdPair) -> None:
+    assert_same_output(
+        etcd_pair,
         [
             "get a --command-timeout 0s",
             "get a --command-timeout x",
@@ -512,12 +531,12 @@ def test_flags_of_all_commands(twins: Twins) -> None:
         ("ETCDCTL_NONSENSE", "x"),
         ("ETCDCTL_API", "3"),
     ):
-        compare(twins, ["get a", "get a -w simple"], **{name: value})
+        assert_same_output(etcd_pair, ["get a", "get a -w simple"], **{name: value})
 
 
-def test_users_need_permission(twins: Twins) -> None:
-    compare(
-        twins,
+def test_authentication_matches_etcdctl(etcd_pair: EtcdPair) -> None:
+    assert_same_output(
+        etcd_pair,
         [
             "auth status -w *",
             "auth status x",

@@ -16,18 +16,18 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from tests.harness.binaries import Binaries
-from tests.harness.cluster import start_all, wait_storage_version
-from tests.harness.forked import Forked, launcher
-from tests.harness.member import Member, MemberFactory
+from tests.harness.binaries import EtcdBinaries
+from tests.harness.cluster import start_members, wait_for_storage_version
+from tests.harness.forked import ForkedProcess, get_fork_server
+from tests.harness.member import MemberFactory, MemberProcess
 from tests.harness.ports import free_port
 from tests.harness.wait import wait_for
 
-SECONDS = 20.0
-QUICK_FLAGS = ("--log-level=error", "--unsafe-no-fsync", "--bcrypt-cost=4")
-FORMATS = ("simple", "json", "fields", "protobuf", "table")
+TIMEOUT_SECONDS = 20.0
+FAST_SERVER_FLAGS = ("--log-level=error", "--unsafe-no-fsync", "--bcrypt-cost=4")
+OUTPUT_FORMATS = ("simple", "json", "fields", "protobuf", "table")
 
-_CHANGING = (
+_VOLATILE_PATTERNS = (
     (rb"Member [ 0-9a-f]{16} ", b"Member <id> "),  # padded with spaces
     (rb"\b\d{16,20}\b", b"<id>"),
     (rb" ?\b[0-9a-f]{14,16}\b", b"<id>"),
@@ -42,79 +42,98 @@ _CHANGING = (
 """What differs from run to run."""
 
 
-class Printed(NamedTuple):
+class CommandResult(NamedTuple):
     out: bytes
     error: str
     code: int
 
 
-class Twins:
-    """``theirs`` is the server that etcdctl changes, ``ours`` the one of kvorumctl."""
+class EtcdPair:
+    """``etcdctl_server`` is the server that etcdctl changes, ``kvorumctl_server`` the one of kvorumctl."""
 
-    def __init__(self, tools: Binaries, make: MemberFactory) -> None:
-        self.etcdctl = tools.etcdctl
+    def __init__(self, binaries: EtcdBinaries, member_factory: MemberFactory) -> None:
+        self.etcdctl = binaries.etcdctl
         self.ids: list[str] = []
         """What ID stands for in commands: for the one server, and the other."""
         peer = f"http://127.0.0.1:{free_port()}"  # nobody goes there; ids are made of it
         flags = [f"--initial-advertise-peer-urls={peer}", f"--initial-cluster=m={peer}"]
-        flags += [*QUICK_FLAGS, "--quota-backend-bytes=33554432"]
-        self.theirs, self.ours = (make(tools.etcd, flags=flags) for _ in range(2))
-        start_all((self.theirs, self.ours))
-        wait_storage_version(self.theirs)
-        wait_storage_version(self.ours)
+        flags += [*FAST_SERVER_FLAGS, "--quota-backend-bytes=33554432"]
+        self.etcdctl_server, self.kvorumctl_server = (
+            member_factory(binaries.etcd, flags=flags) for _ in range(2)
+        )
+        start_members((self.etcdctl_server, self.kvorumctl_server))
+        wait_for_storage_version(self.etcdctl_server)
+        wait_for_storage_version(self.kvorumctl_server)
 
-    def run(
-        self, args: Sequence[str], given: bytes = b"", **environ: str
-    ) -> tuple[Printed, Printed]:
+    def run_both(
+        self, args: Sequence[str], stdin: bytes = b"", **environ: str
+    ) -> tuple[CommandResult, CommandResult]:
         """What etcdctl prints, and what we print."""
-        with tempfile.TemporaryFile() as source:
-            source.write(given)
-            source.seek(0)
+        with tempfile.TemporaryFile() as stdin_file:
+            stdin_file.write(stdin)
+            stdin_file.seek(0)
             etcdctl = subprocess.Popen(
-                [self.etcdctl, "--endpoints", self.theirs.endpoint, *self._about(0, args)],
-                stdin=source,
+                [
+                    self.etcdctl,
+                    "--endpoints",
+                    self.etcdctl_server.endpoint,
+                    *self._substitute_id(0, args),
+                ],
+                stdin=stdin_file,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
                 env={"PATH": os.environ["PATH"], **environ},
             )
-        ours = run_ours(["--endpoints", self.ours.endpoint, *self._about(1, args)], given, environ)
+        actual = run_kvorumctl(
+            ["--endpoints", self.kvorumctl_server.endpoint, *self._substitute_id(1, args)],
+            stdin,
+            environ,
+        )
         try:
-            out, told = etcdctl.communicate(timeout=SECONDS)
+            out, stderr = etcdctl.communicate(timeout=TIMEOUT_SECONDS)
         finally:
             etcdctl.kill()
-        lines = told.decode("utf-8", "replace").splitlines(keepends=True)
+        lines = stderr.decode("utf-8", "replace").splitlines(keepends=True)
         error = "".join(line for line in lines if not line.startswith('{"level"'))
-        return Printed(out, error, etcdctl.returncode), ours
+        return CommandResult(out, error, etcdctl.returncode), actual
 
-    def _about(self, which: int, args: Sequence[str]) -> list[str]:
-        return [self.ids[which] if arg == "ID" and self.ids else arg for arg in args]
+    def _substitute_id(self, index: int, args: Sequence[str]) -> list[str]:
+        return [self.ids[index] if arg == "ID" and self.ids else arg for arg in args]
 
-    def plain(self, member: Member, printed: bytes) -> bytes:
+    def normalize_output(self, member: MemberProcess, output: bytes) -> bytes:
         """An output without what differs from run to run."""
-        printed = printed.replace(member.endpoint.encode(), b"<endpoint>")
-        for pattern, name in _CHANGING:
-            printed = re.sub(pattern, name, printed)
-        return printed
+        output = output.replace(member.endpoint.encode(), b"<endpoint>")
+        for pattern, placeholder in _VOLATILE_PATTERNS:
+            output = re.sub(pattern, placeholder, output)
+        return output
 
-    def difference(self, args: Sequence[str], given: bytes = b"", **environ: str) -> str:
+    def diff_output(self, args: Sequence[str], stdin: bytes = b"", **environ: str) -> str:
         """Run a command with both tools. Empty if they agree."""
-        theirs, ours = self.run(args, given, **environ)
-        wanted, found = self.plain(self.theirs, theirs.out), self.plain(self.ours, ours.out)
+        expected, actual = self.run_both(args, stdin, **environ)
+        expected_out, actual_out = (
+            self.normalize_output(self.etcdctl_server, expected.out),
+            self.normalize_output(self.kvorumctl_server, actual.out),
+        )
         lines = []
-        if wanted != found:
-            texts = (repr(part)[2:-1].replace("\\n", "\n").split("\n") for part in (wanted, found))
+        if expected_out != actual_out:
+            texts = (
+                repr(part)[2:-1].replace("\\n", "\n").split("\n")
+                for part in (expected_out, actual_out)
+            )
             lines += difflib.unified_diff(*texts, "etcdctl", "kvorumctl", lineterm="")
-        if theirs.code != ours.code:
-            lines.append(f"exit code: {theirs.code} of etcdctl, {ours.code} of kvorumctl")
-        said = _error_line(theirs.error)
-        if said and not _error_line(ours.error).startswith(said.replace("etcdctl", "kvorumctl")):
-            lines += [f"etcdctl:   {said}", f"kvorumctl: {ours.error.strip()}"]
+        if expected.code != actual.code:
+            lines.append(f"exit code: {expected.code} of etcdctl, {actual.code} of kvorumctl")
+        expected_error = _extract_error_line(expected.error)
+        if expected_error and not _extract_error_line(actual.error).startswith(
+            expected_error.replace("etcdctl", "kvorumctl")
+        ):
+            lines += [f"etcdctl:   {expected_error}", f"kvorumctl: {actual.error.strip()}"]
         if not lines:
             return ""
         return "\n".join([f"$ {shlex.join(args)}", *lines])
 
 
-def _error_line(text: str) -> str:
+def _extract_error_line(text: str) -> str:
     """What scripts may look for. Of what they do not, etcdctl's own slips are left out."""
     for line in text.splitlines():
         if line.startswith("Error: "):
@@ -122,37 +141,41 @@ def _error_line(text: str) -> str:
     return ""
 
 
-PROGRAM = (sys.executable, "-c", "from kvorum.commands.tools.ctl.main import start; start()")
+KVORUMCTL_COMMAND = (
+    sys.executable,
+    "-c",
+    "from kvorum.commands.tools.ctl.main import start; start()",
+)
 """kvorumctl as a program of its own."""
 
 
-def _start(
+def _start_kvorumctl(
     args: Sequence[str], environ: Mapping[str, str], stdin: int, out: IO[bytes], errors: IO[bytes]
-) -> Forked:
+) -> ForkedProcess:
     env = {name: value for name, value in os.environ.items() if not name.startswith("ETCDCTL_")}
     env.update(environ)
-    return launcher().start(["kvorumctl", *args], env, out, errors=errors, stdin=stdin)
+    return get_fork_server().spawn(["kvorumctl", *args], env, out, stderr=errors, stdin=stdin)
 
 
-class Running:
+class RunningCommand:
     """A command that goes on, with what it has printed so far. ``etcdctl`` runs it, or ours."""
 
     def __init__(self, args: Sequence[str], *, etcdctl: Path | None = None, **environ: str) -> None:
-        self._out = tempfile.TemporaryFile()  # noqa: SIM115 - closed by `end`
+        self._out = tempfile.TemporaryFile()  # noqa: SIM115 - closed by `wait_for_exit`
         self._error = tempfile.TemporaryFile()  # noqa: SIM115
-        source, self._input = os.pipe()
-        self.process: Forked | subprocess.Popen[bytes]
+        read_fd, self._stdin_fd = os.pipe()
+        self.process: ForkedProcess | subprocess.Popen[bytes]
         if etcdctl is None:
-            self.process = _start(args, environ, source, self._out, self._error)
+            self.process = _start_kvorumctl(args, environ, read_fd, self._out, self._error)
         else:
             self.process = subprocess.Popen(
                 [etcdctl, *args],
-                stdin=source,
+                stdin=read_fd,
                 stdout=self._out,
                 stderr=self._error,
                 env={"PATH": os.environ["PATH"], **environ},
             )
-        os.close(source)
+        os.close(read_fd)
 
     @property
     def out(self) -> bytes:
@@ -162,46 +185,46 @@ class Running:
     def error(self) -> str:
         return os.pread(self._error.fileno(), 1 << 20, 0).decode("utf-8", "replace")
 
-    def wait_for(self, text: bytes) -> None:
+    def wait_for_output(self, text: bytes) -> None:
         """Wait until it has printed something."""
 
-        def is_there() -> bool:
+        def has_output() -> bool:
             assert self.process.poll() is None or text in self.out, self.error
             return text in self.out
 
-        wait_for(is_there, f"{text!r} from {self.process.args!r}")
+        wait_for(has_output, f"{text!r} from {self.process.args!r}")
 
-    def write(self, text: bytes) -> None:
-        os.write(self._input, text)
+    def write_stdin(self, text: bytes) -> None:
+        os.write(self._stdin_fd, text)
 
-    def stop(self, number: int = signal.SIGINT) -> Printed:
+    def stop(self, signum: int = signal.SIGINT) -> CommandResult:
         """Send a signal, and wait for the end."""
-        self.process.send_signal(number)
-        return self.end()
+        self.process.send_signal(signum)
+        return self.wait_for_exit()
 
-    def end(self) -> Printed:
+    def wait_for_exit(self) -> CommandResult:
         """Wait for the end. Nothing more stands on standard input."""
-        os.close(self._input)
+        os.close(self._stdin_fd)
         try:
-            code = self.process.wait(SECONDS)
-            return Printed(self.out, self.error, code)
+            code = self.process.wait(TIMEOUT_SECONDS)
+            return CommandResult(self.out, self.error, code)
         finally:
             self.process.kill()
             self._out.close()
             self._error.close()
 
 
-def run_ours(args: Sequence[str], given: bytes, environ: Mapping[str, str]) -> Printed:
+def run_kvorumctl(args: Sequence[str], stdin: bytes, environ: Mapping[str, str]) -> CommandResult:
     """Run kvorumctl to its end."""
     with ExitStack() as stack:
-        source, out, error = (stack.enter_context(tempfile.TemporaryFile()) for _ in range(3))
-        source.write(given)
-        source.seek(0)
-        fork = _start(args, environ, source.fileno(), out, error)
+        stdin_file, out, error = (stack.enter_context(tempfile.TemporaryFile()) for _ in range(3))
+        stdin_file.write(stdin)
+        stdin_file.seek(0)
+        process = _start_kvorumctl(args, environ, stdin_file.fileno(), out, error)
         try:
-            code = fork.wait()
+            code = process.wait()
         finally:
-            fork.kill()
+            process.kill()
         out.seek(0)
         error.seek(0)
-        return Printed(out.read(), error.read().decode("utf-8", "replace"), code)
+        return CommandResult(out.read(), error.read().decode("utf-8", "replace"), code)

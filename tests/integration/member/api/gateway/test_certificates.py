@@ -11,28 +11,30 @@ from typing import Any
 
 from kvorum.common.config import parse_urls
 from kvorum.embed import Member
-from tests.harness.certificates import Authority
-from tests.harness.embedded import config_of, story
+from tests.harness.certificates import CertificateAuthority
+from tests.harness.embedded import async_test, make_member_config
 from tests.harness.ports import free_port
 
 
-@story
-async def test_a_named_certificate_is_refused_once_users_are_checked(tmp_path: Path) -> None:
-    authority = Authority(tmp_path / "certificates")
-    server, named, nameless = (authority.issue(name) for name in ("localhost", "root", ""))
+@async_test
+async def test_certificate_with_common_name_is_rejected_when_auth_is_enabled(
+    tmp_path: Path,
+) -> None:
+    ca = CertificateAuthority(tmp_path / "certificates")
+    server, named, nameless = (ca.issue(name) for name in ("localhost", "root", ""))
     urls = parse_urls(f"https://127.0.0.1:{free_port()}")
-    config = config_of(
+    config = make_member_config(
         tmp_path,
         listen_client_urls=urls,
         cert_file=server.cert,
         key_file=server.key,
-        trusted_ca_file=authority.ca,
+        trusted_ca_file=ca.ca_file,
         client_cert_auth=True,
         bcrypt_cost=4,
     )
 
-    def ask(pair: Any, path: str, **fields: str) -> tuple[int, str]:
-        context = ssl.create_default_context(cafile=authority.ca)
+    def send_request(pair: Any, path: str, **fields: str) -> tuple[int, str]:
+        context = ssl.create_default_context(cafile=ca.ca_file)
         context.load_cert_chain(pair.cert, pair.key)
         connection = http.client.HTTPSConnection("127.0.0.1", urls[0].port, context=context)
         try:
@@ -50,9 +52,9 @@ async def test_a_named_certificate_is_refused_once_users_are_checked(tmp_path: P
             ("/v3/auth/user/grant", {"user": "root", "role": "root"}),
             ("/v3/auth/enable", {}),
         ):
-            assert (await asyncio.to_thread(ask, named, path, **fields))[0] == 200, path
-        status, text = await asyncio.to_thread(ask, named, "/v3/kv/range", key="YQ==")
+            assert (await asyncio.to_thread(send_request, named, path, **fields))[0] == 200, path
+        status, text = await asyncio.to_thread(send_request, named, "/v3/kv/range", key="YQ==")
         assert (status, "will be ignored" in text) == (400, True)
-        status, text = await asyncio.to_thread(ask, nameless, "/v3/kv/range", key="YQ==")
+        status, text = await asyncio.to_thread(send_request, nameless, "/v3/kv/range", key="YQ==")
         assert (status, json.loads(text)["message"]) == (400, "etcdserver: user name is empty")
-        assert (await asyncio.to_thread(ask, named, "/health"))[0] == 200
+        assert (await asyncio.to_thread(send_request, named, "/health"))[0] == 200

@@ -9,28 +9,33 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.api.gateway.jsonpb import JsonError, fill, read_first, to_json
+from kvorum.member.api.gateway.jsonpb import (
+    JsonError,
+    fill_message,
+    message_to_json,
+    read_json_value,
+)
 from kvorum.member.api.methods import METHODS
 
 
-def parsed(kind: Any, text: str) -> Any:
-    message = kind()
-    fill(message, read_first(text, 0)[0])
+def parse_json_message(message_type: Any, text: str) -> Any:
+    message = message_type()
+    fill_message(message, read_json_value(text, 0)[0])
     return message
 
 
-def samples(kind: Any, depth: int = 3) -> Any:
+def build_sample_message(message_type: Any, depth: int = 3) -> Any:
     """A message with something in each field."""
-    message = kind()
-    for field in kind.DESCRIPTOR.fields:
+    message = message_type()
+    for field in message_type.DESCRIPTOR.fields:
         repeated = field.default_value == []
         if field.message_type is not None:
             if depth:
-                inner = samples(_class_of(message, field), depth - 1)
+                inner = build_sample_message(_get_field_class(message, field), depth - 1)
                 target = getattr(message, field.name)
                 target.append(inner) if repeated else target.CopyFrom(inner)
             continue
-        value = _value_of(field)
+        value = _get_sample_value(field)
         if repeated:
             getattr(message, field.name).append(value)
         else:
@@ -38,12 +43,12 @@ def samples(kind: Any, depth: int = 3) -> Any:
     return message
 
 
-def _class_of(message: Any, field: Any) -> Any:
+def _get_field_class(message: Any, field: Any) -> Any:
     target = getattr(message, field.name)
     return type(target.add()) if hasattr(target, "add") else type(target)
 
 
-def _value_of(field: Any) -> Any:
+def _get_sample_value(field: Any) -> Any:
     if field.enum_type is not None:
         return field.enum_type.values[-1].number
     if field.type == field.TYPE_BYTES:
@@ -51,35 +56,46 @@ def _value_of(field: Any) -> Any:
     return {field.CPPTYPE_STRING: 'tëxt"\n', field.CPPTYPE_BOOL: True}.get(field.cpp_type, 5)
 
 
-KINDS = {kind for rpc in METHODS.values() if rpc.gateway for kind in (rpc.request, rpc.response)}
-
-
-@pytest.mark.parametrize("kind", sorted(KINDS, key=str), ids=lambda kind: kind.DESCRIPTOR.name)
-def test_every_message_is_written_as_protobuf_does_and_read_again(kind: Any) -> None:
-    message = samples(kind)
-    message = kind.FromString(message.SerializeToString())
-    expected = MessageToDict(message, preserving_proto_field_name=True)
-    text = to_json(message)
-    assert json.loads(text) == expected
-    assert parsed(kind, text) == message
-    assert parsed(kind, json.dumps(MessageToDict(message))) == message
+MESSAGE_TYPES = {
+    message_type
+    for rpc in METHODS.values()
+    if rpc.gateway_paths
+    for message_type in (rpc.request, rpc.response)
+}
 
 
 @pytest.mark.parametrize(
-    ("kind", "field", "low", "high"),
+    "message_type",
+    sorted(MESSAGE_TYPES, key=str),
+    ids=lambda message_type: message_type.DESCRIPTOR.name,
+)
+def test_every_message_matches_protobuf_json_and_round_trips(message_type: Any) -> None:
+    message = build_sample_message(message_type)
+    message = message_type.FromString(message.SerializeToString())
+    expected = MessageToDict(message, preserving_proto_field_name=True)
+    text = message_to_json(message)
+    assert json.loads(text) == expected
+    assert parse_json_message(message_type, text) == message
+    assert parse_json_message(message_type, json.dumps(MessageToDict(message))) == message
+
+
+@pytest.mark.parametrize(
+    ("message_type", "field", "low", "high"),
     [
         (pb.RangeRequest, "limit", -(1 << 63), (1 << 63) - 1),
         (pb.ResponseHeader, "cluster_id", 0, (1 << 64) - 1),
         (pb.RangeRequest, "sort_order", -(1 << 31), (1 << 31) - 1),
     ],
 )
-def test_numbers_go_as_far_as_their_fields(kind: Any, field: str, low: int, high: int) -> None:
+def test_integers_are_limited_to_field_range(
+    message_type: Any, field: str, low: int, high: int
+) -> None:
     """A client that wants no bound may name the largest number."""
     for number in (low, high):
-        assert getattr(parsed(kind, f'{{"{field}":{number}}}'), field) == number
+        assert getattr(parse_json_message(message_type, f'{{"{field}":{number}}}'), field) == number
     for number in (low - 1, high + 1):
         with pytest.raises(JsonError, match="invalid value"):
-            parsed(kind, f'{{"{field}":{number}}}')
+            parse_json_message(message_type, f'{{"{field}":{number}}}')
 
 
 @pytest.mark.parametrize(
@@ -98,7 +114,7 @@ def test_numbers_go_as_far_as_their_fields(kind: Any, field: str, low: int, high
         ('{"limit":' + "9" * 5000 + "}", "too many digits"),
     ],
 )
-def test_what_is_wrong_is_told(text: str, problem: str) -> None:
+def test_invalid_json_raises_descriptive_error(text: str, problem: str) -> None:
     with pytest.raises(JsonError, match=problem) as caught:
-        parsed(pb.RangeRequest, text)
+        parse_json_message(pb.RangeRequest, text)
     assert len(str(caught.value)) < 300

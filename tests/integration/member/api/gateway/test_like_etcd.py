@@ -9,18 +9,18 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.cluster import start_all
+from tests.harness.cluster import start_members
 from tests.harness.member import MemberFactory
 from tests.harness.wait import wait_for
 from tests.integration.member.api.gateway.recorded import (
-    Answer,
-    Asked,
-    Asker,
-    b64,
-    by_field,
-    by_path,
+    GatewayClient,
+    GatewayRequest,
+    NormalizedResponse,
+    encode_base64,
+    generate_field_requests,
+    generate_path_requests,
+    generate_scenario_requests,
     is_malformed,
-    stories,
 )
 
 # Unless it is told so, ours takes nothing from pages of other servers.
@@ -28,75 +28,83 @@ FLAGS = ["--bcrypt-cost=4", "--unsafe-no-fsync", "--log-level=error", "--cors=*"
 
 
 @pytest.fixture
-def pair(members: MemberFactory, new_etcd: Path, kvorum: Path) -> tuple[Asker, Asker]:
+def clients(
+    members: MemberFactory, etcd37_binary: Path, kvorum: Path
+) -> tuple[GatewayClient, GatewayClient]:
     """The reference, and the server under test."""
-    made = [members(binary, flags=FLAGS) for binary in (new_etcd, kvorum)]
-    start_all(made)
-    old, new = (Asker(member.client_port) for member in made)
-    for asker in (old, new):
+    servers = [members(binary, flags=FLAGS) for binary in (etcd37_binary, kvorum)]
+    start_members(servers)
+    etcd_client, kvorum_client = (GatewayClient(member.client_port) for member in servers)
+    for client in (etcd_client, kvorum_client):
         # The storage follows the cluster's version, each server's in its own time.
-        wait_for(lambda asker=asker: is_settled(asker), "the version of the storage")  # type: ignore[misc]
-    return old, new
+        wait_for(lambda client=client: has_storage_version(client), "the version of the storage")  # type: ignore[misc]
+    return etcd_client, kvorum_client
 
 
-def is_settled(asker: Asker) -> bool:
-    status = asker.raw(Asked("/v3/maintenance/status"))
+def has_storage_version(client: GatewayClient) -> bool:
+    status = client.fetch_json(GatewayRequest("/v3/maintenance/status"))
     return bool(status.get("storageVersion") == "3.7.0")
 
 
-def compare(pair: tuple[Asker, Asker], requests: Iterable[Asked]) -> int:
+def assert_same_responses(
+    clients: tuple[GatewayClient, GatewayClient], requests: Iterable[GatewayRequest]
+) -> int:
     """How many requests there were; fails with all differences."""
-    different, count = [], 0
-    for asked in requests:
-        old, new = (asker.ask(asked) for asker in pair)
+    differences, count = [], 0
+    for request in requests:
+        expected, actual = (client.fetch_normalized(request) for client in clients)
         count += 1
-        if not is_same(old, new):
-            different.append(f"{asked}\n  etcd {old}\n  here {new}")
-    assert not different, f"{len(different)} of {count}:\n" + "\n".join(different[:40])
+        if not is_equivalent_response(expected, actual):
+            differences.append(f"{request}\n  etcd {expected}\n  here {actual}")
+    assert not differences, f"{len(differences)} of {count}:\n" + "\n".join(differences[:40])
     return count
 
 
-def is_same(old: Answer, new: Answer) -> bool:
+def is_equivalent_response(expected: NormalizedResponse, actual: NormalizedResponse) -> bool:
     """What is wrong with malformed JSON may be said in other words."""
-    if is_malformed(old) and new.body and isinstance(new.body[0], dict):
-        return (new.status, new.headers, new.body[0]["code"]) == (old.status, old.headers, 3)
-    return new == old
+    if is_malformed(expected) and actual.body and isinstance(actual.body[0], dict):
+        return (actual.status, actual.headers, actual.body[0]["code"]) == (
+            expected.status,
+            expected.headers,
+            3,
+        )
+    return actual == expected
 
 
-def test_every_path(pair: tuple[Asker, Asker]) -> None:
-    assert compare(pair, by_path()) > 300
+def test_every_path_matches_etcd(clients: tuple[GatewayClient, GatewayClient]) -> None:
+    assert assert_same_responses(clients, generate_path_requests()) > 300
 
 
-def test_every_field(pair: tuple[Asker, Asker]) -> None:
-    assert compare(pair, by_field()) > 300
+def test_every_field_matches_etcd(clients: tuple[GatewayClient, GatewayClient]) -> None:
+    assert assert_same_responses(clients, generate_field_requests()) > 300
 
 
-def test_stories(pair: tuple[Asker, Asker]) -> None:
-    assert compare(pair, stories()) > 50
+def test_scenario_matches_etcd(clients: tuple[GatewayClient, GatewayClient]) -> None:
+    assert assert_same_responses(clients, generate_scenario_requests()) > 50
 
 
-def test_users(pair: tuple[Asker, Asker]) -> None:
+def test_scenario_with_auth_matches_etcd(clients: tuple[GatewayClient, GatewayClient]) -> None:
     """The stories again as root, as a user with few rights, with a wrong token and with none."""
-    compare(pair, _users())
+    assert_same_responses(clients, _generate_auth_setup_requests())
     for name in ("root", "some", ""):
-        for asker in pair:
-            asker.token = log_in(asker, name) if name else ""
-        compare(pair, stories())
+        for client in clients:
+            client.token = log_in(client, name) if name else ""
+        assert_same_responses(clients, generate_scenario_requests())
 
 
-def _users() -> Iterable[Asked]:
+def _generate_auth_setup_requests() -> Iterable[GatewayRequest]:
     for name in ("root", "some"):
-        yield Asked("/v3/auth/user/add", json.dumps({"name": name, "password": "pw"}))
-        yield Asked("/v3/auth/role/add", json.dumps({"name": name}))
-        yield Asked("/v3/auth/user/grant", json.dumps({"user": name, "role": name}))
-    perm = {"permType": "READWRITE", "key": b64("a"), "range_end": b64("c")}
-    yield Asked("/v3/auth/role/grant", json.dumps({"name": "some", "perm": perm}))
-    yield Asked("/v3/auth/user/get", '{"name":"some"}')
-    yield Asked("/v3/auth/role/get", '{"role":"some"}')
-    yield Asked("/v3/auth/enable")
-    yield Asked("/v3/auth/authenticate", '{"name":"some","password":"wrong"}')
+        yield GatewayRequest("/v3/auth/user/add", json.dumps({"name": name, "password": "pw"}))
+        yield GatewayRequest("/v3/auth/role/add", json.dumps({"name": name}))
+        yield GatewayRequest("/v3/auth/user/grant", json.dumps({"user": name, "role": name}))
+    perm = {"permType": "READWRITE", "key": encode_base64("a"), "range_end": encode_base64("c")}
+    yield GatewayRequest("/v3/auth/role/grant", json.dumps({"name": "some", "perm": perm}))
+    yield GatewayRequest("/v3/auth/user/get", '{"name":"some"}')
+    yield GatewayRequest("/v3/auth/role/get", '{"role":"some"}')
+    yield GatewayRequest("/v3/auth/enable")
+    yield GatewayRequest("/v3/auth/authenticate", '{"name":"some","password":"wrong"}')
 
 
-def log_in(asker: Asker, name: str) -> str:
+def log_in(client: GatewayClient, name: str) -> str:
     body = json.dumps({"name": name, "password": "pw"})
-    return asker.raw(Asked("/v3/auth/authenticate", body))["token"]
+    return client.fetch_json(GatewayRequest("/v3/auth/authenticate", body))["token"]

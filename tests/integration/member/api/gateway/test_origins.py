@@ -9,17 +9,27 @@ import pytest
 
 from kvorum.common.config import make_config, parse_urls
 from kvorum.common.h2.server import HttpRequest
-from kvorum.member.api.origins import Origins, OwnPages
-from tests.harness.embedded import serving, story
-from tests.harness.users import checking_users
-from tests.integration.member.api.gateway.test_streams import UPGRADE, WATCH, frame, head, send
-from tests.integration.member.api.gateway.test_websocket import TEXT, masked
+from kvorum.member.api.origins import CookieOriginPolicy, SameOriginChecker
+from tests.harness.embedded import async_test, run_embedded_member
+from tests.harness.users import run_member_with_auth
+from tests.integration.member.api.gateway.test_streams import (
+    UPGRADE_HEADERS,
+    WATCH_REQUEST,
+    read_frame,
+    read_headers,
+    send_request,
+)
+from tests.integration.member.api.gateway.test_websocket import TEXT, build_client_frame
 
-OWN, NAMED, FOREIGN = "http://db:2379", "https://ui.example", "http://elsewhere.example"
+SAME_ORIGIN, ALLOWED_ORIGIN, OTHER_ORIGIN = (
+    "http://db:2379",
+    "https://ui.example",
+    "http://elsewhere.example",
+)
 COOKIE = 'theme=dark; token="a.1"'
 
 
-def from_page(origin: str | None) -> HttpRequest:
+def build_browser_request(origin: str | None) -> HttpRequest:
     headers = [("host", "DB:2379"), ("cookie", COOKIE)]
     headers += [] if origin is None else [("origin", origin)]
     return HttpRequest("GET", "/v3/watch", "", headers, b"", "1.1")
@@ -28,37 +38,43 @@ def from_page(origin: str | None) -> HttpRequest:
 @pytest.mark.parametrize(
     ("cors", "trusted"),
     [
-        ([], {None, OWN}),
-        (["*"], {None, OWN}),
-        (["*", f"{NAMED}:443"], {None, OWN, NAMED}),
-        ([NAMED], {None, OWN, NAMED}),
+        ([], {None, SAME_ORIGIN}),
+        (["*"], {None, SAME_ORIGIN}),
+        (["*", f"{ALLOWED_ORIGIN}:443"], {None, SAME_ORIGIN, ALLOWED_ORIGIN}),
+        ([ALLOWED_ORIGIN], {None, SAME_ORIGIN, ALLOWED_ORIGIN}),
     ],
 )
-def test_for_which_pages_a_cookie_counts(cors: list[str], trusted: set[str | None]) -> None:
+def test_cookie_token_is_accepted_only_from_trusted_origins(
+    cors: list[str], trusted: set[str | None]
+) -> None:
     config = make_config(advertise_client_urls=parse_urls("http://db:2379"))
-    origins = Origins(OwnPages(config), cors)
-    for page in (None, OWN, NAMED, FOREIGN, "null"):
-        assert origins.token(from_page(page)) == ("a.1" if page in trusted else ""), page
+    origins = CookieOriginPolicy(SameOriginChecker(config), cors)
+    for origin in (None, SAME_ORIGIN, ALLOWED_ORIGIN, OTHER_ORIGIN, "null"):
+        assert origins.get_cookie_token(build_browser_request(origin)) == (
+            "a.1" if origin in trusted else ""
+        ), origin
 
 
-@story
-async def test_a_foreign_page_gets_no_socket_where_pages_are_named(tmp_path: Path) -> None:
-    async with serving(tmp_path, cors=[f"{NAMED}:443"]) as (member, _):
-        for page, status in ((NAMED, "101"), (FOREIGN, "403")):
-            headers = f"{UPGRADE}origin: {page}\r\n"
-            reader, writer = await send(member, "/v3/watch", None, headers, "GET")
-            assert (await head(reader)).split()[1] == status
+@async_test
+async def test_websocket_from_unlisted_origin_is_rejected(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path, cors=[f"{ALLOWED_ORIGIN}:443"]) as (member, _):
+        for origin, status in ((ALLOWED_ORIGIN, "101"), (OTHER_ORIGIN, "403")):
+            headers = f"{UPGRADE_HEADERS}origin: {origin}\r\n"
+            reader, writer = await send_request(member, "/v3/watch", None, headers, "GET")
+            assert (await read_headers(reader)).split()[1] == status
             writer.transport.abort()
 
 
-@story
-async def test_a_watch_with_the_token_in_a_cookie(tmp_path: Path) -> None:
-    async with checking_users(tmp_path, cors=["*"]) as site:
-        cookie = f"{UPGRADE}cookie: token={await site.token('root')}\r\n"
-        for more, created in (("", True), (f"origin: {FOREIGN}\r\n", False)):
-            reader, writer = await send(site.member, "/v3/watch", None, cookie + more, "GET")
-            await head(reader)
-            writer.write(masked(TEXT, json.dumps(WATCH).encode()))
-            result = json.loads(await frame(reader))["result"]
+@async_test
+async def test_watch_authenticates_with_cookie_unless_cross_origin(tmp_path: Path) -> None:
+    async with run_member_with_auth(tmp_path, cors=["*"]) as server:
+        cookie = f"{UPGRADE_HEADERS}cookie: token={await server.get_token('root')}\r\n"
+        for extra_headers, created in (("", True), (f"origin: {OTHER_ORIGIN}\r\n", False)):
+            reader, writer = await send_request(
+                server.member, "/v3/watch", None, cookie + extra_headers, "GET"
+            )
+            await read_headers(reader)
+            writer.write(build_client_frame(TEXT, json.dumps(WATCH_REQUEST).encode()))
+            result = json.loads(await read_frame(reader))["result"]
             assert ("cancel_reason" not in result) == created
             writer.transport.abort()

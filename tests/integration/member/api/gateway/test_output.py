@@ -9,143 +9,145 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum.common.h2.server import HttpRequest
-from kvorum.common.h2.server.budget import Account, MemoryBudget
+from kvorum.common.h2.server.budget import MemoryAccount, MemoryBudget
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.api import shares as shares_module
-from kvorum.member.api.gateway.answers import Lines
-from kvorum.member.api.gateway.output import MOST_UNREAD, Output
-from kvorum.member.api.shares import Shares
-from tests.harness.loops import story
+from kvorum.member.api import shares as scheduler_module
+from kvorum.member.api.gateway.answers import JsonLinesSink
+from kvorum.member.api.gateway.output import MAX_BACKLOG_BYTES, ResponseBodyWriter
+from kvorum.member.api.shares import FairScheduler
+from tests.harness.loops import async_test
 
 
-class Reader:
-    """A client that reads only if ``takes`` is set."""
+class FakeResponseStream:
+    """A client that reads only if ``is_reading`` is set."""
 
     def __init__(self) -> None:
-        self.takes = True
-        self.got: list[bytes] = []
-        self.how = ""
+        self.is_reading = True
+        self.received: list[bytes] = []
+        self.outcome = ""
         self.backlog = 0
         self.on_writable: Callable[[], None] | None = None
         self.on_cancel: Callable[[], None] | None = None
-        self.stuck = False
+        self.is_retransmitting = False
 
-    def begin(self, status: int, headers: object, length: int | None) -> None: ...
+    def write_headers(self, status: int, headers: object, length: int | None) -> None: ...
 
     def write(self, data: bytes) -> None:
-        self.got.append(data)
-        self.backlog += 0 if self.takes else len(data)
+        self.received.append(data)
+        self.backlog += 0 if self.is_reading else len(data)
 
     write_now = write
 
-    def read(self) -> None:
+    def drain(self) -> None:
         self.backlog = 0
         assert self.on_writable is not None
         self.on_writable()
 
     def end(self) -> None:
-        self.how = "complete"
+        self.outcome = "complete"
 
     def abort(self) -> None:
-        self.how = "broken off"
+        self.outcome = "broken off"
 
 
-class Bench:
+class BodyWriterHarness:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         # One step in each turn of the loop.
-        monkeypatch.setattr(shares_module, "TURN_SECONDS", 0.0)
-        self.shares = Shares(asyncio.get_running_loop())
+        monkeypatch.setattr(scheduler_module, "TIME_SLICE_SECONDS", 0.0)
+        self.scheduler = FairScheduler(asyncio.get_running_loop())
         self.failures: list[BaseException] = []
-        self.reader = Reader()
-        self.output = self.another("a")
+        self.reader = FakeResponseStream()
+        self.writer = self.create_writer("a")
 
-    def another(self, client: str) -> Output:
-        account = Account(MemoryBudget())
-        return Output(self.shares, client, account, lambda _, error: self.failures.append(error))
+    def create_writer(self, client: str) -> ResponseBodyWriter:
+        account = MemoryAccount(MemoryBudget())
+        return ResponseBodyWriter(
+            self.scheduler, client, account, lambda _, error: self.failures.append(error)
+        )
 
 
-async def turns(count: int) -> None:
+async def run_loop_iterations(count: int) -> None:
     for _ in range(count):
         await asyncio.sleep(0)
 
 
-@story
-async def test_messages_come_in_order_and_clients_take_turns(
+@async_test
+async def test_messages_stay_ordered_and_clients_are_served_fairly(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    bench = Bench(monkeypatch)
-    bench.output.put(9, iter([b"1", b"", b"2"]))
-    bench.output.put(9, iter([b"3"] * 100))
-    bench.output.end()
-    bench.output.put(9, iter([b"too late"]))
-    other = Reader()
-    beside = bench.another("b")
-    beside.put(1, iter([b"short"]))
-    beside.end()
-    bench.output.open(bench.reader)
-    beside.open(other)
-    await turns(10)
-    assert other.how == "complete"
-    assert len(bench.reader.got) < 10
-    await turns(200)
-    assert bench.reader.got == [b"1", b"2", *[b"3"] * 100]
-    assert (bench.reader.how, bench.output.backlog) == ("complete", 0)
+    harness = BodyWriterHarness(monkeypatch)
+    harness.writer.enqueue(9, iter([b"1", b"", b"2"]))
+    harness.writer.enqueue(9, iter([b"3"] * 100))
+    harness.writer.end()
+    harness.writer.enqueue(9, iter([b"too late"]))
+    other = FakeResponseStream()
+    other_writer = harness.create_writer("b")
+    other_writer.enqueue(1, iter([b"short"]))
+    other_writer.end()
+    harness.writer.open(harness.reader)
+    other_writer.open(other)
+    await run_loop_iterations(10)
+    assert other.outcome == "complete"
+    assert len(harness.reader.received) < 10
+    await run_loop_iterations(200)
+    assert harness.reader.received == [b"1", b"2", *[b"3"] * 100]
+    assert (harness.reader.outcome, harness.writer.backlog) == ("complete", 0)
 
 
-@story
-async def test_nothing_is_made_for_a_client_that_does_not_read(
+@async_test
+async def test_encoding_pauses_while_client_does_not_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    bench = Bench(monkeypatch)
+    harness = BodyWriterHarness(monkeypatch)
     drained: list[int] = []
-    bench.output.on_drained = lambda: drained.append(1)
-    bench.reader.takes = False
-    bench.output.put(500, iter([b"x" * MOST_UNREAD, b"y", b"z"]))
-    bench.output.open(bench.reader)
-    await turns(20)
-    assert len(bench.reader.got) == 2
-    assert bench.output.backlog == MOST_UNREAD + 1 + 500
+    harness.writer.on_drained = lambda: drained.append(1)
+    harness.reader.is_reading = False
+    harness.writer.enqueue(500, iter([b"x" * MAX_BACKLOG_BYTES, b"y", b"z"]))
+    harness.writer.open(harness.reader)
+    await run_loop_iterations(20)
+    assert len(harness.reader.received) == 2
+    assert harness.writer.backlog == MAX_BACKLOG_BYTES + 1 + 500
     assert not drained
-    bench.reader.read()
-    await turns(20)
-    assert len(bench.reader.got) == 3
+    harness.reader.drain()
+    await run_loop_iterations(20)
+    assert len(harness.reader.received) == 3
     assert drained
 
 
-@story
-async def test_an_answer_that_cannot_be_made_is_broken_off(monkeypatch: pytest.MonkeyPatch) -> None:
+@async_test
+async def test_response_is_aborted_if_encoding_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     """The client must not take what it has for the whole answer."""
 
-    def broken() -> Iterator[bytes]:
+    def generate_then_fail() -> Iterator[bytes]:
         yield b"half"
         raise KeyError("no such field")
 
-    bench = Bench(monkeypatch)
-    bench.output.put(9, broken())
-    bench.output.end()
-    bench.output.open(bench.reader)
-    await turns(10)
-    assert (bench.reader.got, bench.reader.how) == ([b"half"], "broken off")
-    assert isinstance(bench.failures[0], KeyError)
-    assert bench.output.backlog == 0
+    harness = BodyWriterHarness(monkeypatch)
+    harness.writer.enqueue(9, generate_then_fail())
+    harness.writer.end()
+    harness.writer.open(harness.reader)
+    await run_loop_iterations(10)
+    assert (harness.reader.received, harness.reader.outcome) == ([b"half"], "broken off")
+    assert isinstance(harness.failures[0], KeyError)
+    assert harness.writer.backlog == 0
 
 
-@story
+@async_test
 @pytest.mark.interpreted_only
-async def test_no_json_is_made_for_a_client_that_has_gone(monkeypatch: pytest.MonkeyPatch) -> None:
-    bench = Bench(monkeypatch)
+async def test_encoding_stops_when_client_disconnects(monkeypatch: pytest.MonkeyPatch) -> None:
+    harness = BodyWriterHarness(monkeypatch)
     request = HttpRequest("POST", "/v3/watch", "", [], b"", "1.1")
-    request.account = Account(MemoryBudget())
-    lines = Lines(pb.SnapshotResponse, bench.shares, request, lambda *_: None)
+    request.account = MemoryAccount(MemoryBudget())
+    lines = JsonLinesSink(pb.SnapshotResponse, harness.scheduler, request, lambda *_: None)
     lines.call = Mock()
     lines.send(pb.SnapshotResponse(blob=b"x" * 1_000_000).SerializeToString())
     write = (await lines.response).body
     assert callable(write)
-    write(bench.reader)
-    await turns(4)
-    assert bench.reader.on_cancel is not None
-    bench.reader.on_cancel()
-    got = len(bench.reader.got)
-    await turns(20)
-    assert len(bench.reader.got) == got
-    lines.call.reset.assert_called_once()
+    write(harness.reader)
+    await run_loop_iterations(4)
+    assert harness.reader.on_cancel is not None
+    harness.reader.on_cancel()
+    received_count = len(harness.reader.received)
+    await run_loop_iterations(20)
+    assert len(harness.reader.received) == received_count
+    lines.call.on_reset.assert_called_once()

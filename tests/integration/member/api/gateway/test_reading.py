@@ -12,43 +12,43 @@ from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.api.gateway import reading
 from kvorum.member.api.gateway.jsonpb import JsonError
 from kvorum.member.api.gateway.reading import (
-    AT_ONCE,
     MAX_DEPTH,
-    MESSAGES_PER_STEP,
-    PIECE,
+    MAX_MESSAGES_PER_OP,
+    MAX_SHORT_TEXT_CHARS,
+    MAX_VALUES_PER_OP,
     VALUES_PER_STEP,
-    Largest,
-    Messages,
+    JsonMessageDecoder,
+    RequestLimits,
 )
-from tests.integration.member.api.gateway.recorded import VALUES
+from tests.integration.member.api.gateway.recorded import VALUES_BY_TYPE
 
-LARGEST = Largest(size=10_000_000, text=80_000_000, steps=10_000)
-LONG = b" " * (AT_ONCE + 1)
+LIMITS = RequestLimits(message_bytes=10_000_000, json_bytes=80_000_000, txn_ops=10_000)
+PADDING = b" " * (MAX_SHORT_TEXT_CHARS + 1)
 """Behind a text it makes it long."""
 
 
-def read(kind: Any, text: bytes) -> tuple[list[bytes], int]:
+def decode_all(message_type: Any, text: bytes) -> tuple[list[bytes], int]:
     """All messages, and how often there was a pause."""
-    messages, found, pauses = Messages(kind, text, LARGEST), [], 0
+    messages, decoded, pauses = JsonMessageDecoder(message_type, text, LIMITS), [], 0
     while not messages.ended:
-        message = messages.next()
+        message = messages.decode_next()
         if message is not None:
-            found.append(message)
+            decoded.append(message)
         elif not messages.ended:
             pauses += 1
-    return found, pauses
+    return decoded, pauses
 
 
-def outcome(kind: Any, text: bytes) -> list[bytes] | str:
+def try_decode(message_type: Any, text: bytes) -> list[bytes] | str:
     try:
-        return read(kind, text)[0]
+        return decode_all(message_type, text)[0]
     except JsonError:
         return "malformed"
 
 
 @pytest.mark.parametrize("name", ["limit", "key", "keys_only", "sort_order", "unknown"])
-def test_every_value_is_taken_or_refused_alike(name: str) -> None:
-    values = {value for some in VALUES.values() for value in some}
+def test_incremental_and_one_shot_decoding_agree_on_values(name: str) -> None:
+    values = {value for group in VALUES_BY_TYPE.values() for value in group}
     for value in (
         *values,
         "[[],{}]",
@@ -61,7 +61,7 @@ def test_every_value_is_taken_or_refused_alike(name: str) -> None:
         "",
     ):
         for text in (f'{{"{name}":{value}}}', f'{{"{name}":{value},"{name}":1}}', f"[{value}]"):
-            assert outcome(pb.RangeRequest, text.encode() + LONG) == outcome(
+            assert try_decode(pb.RangeRequest, text.encode() + PADDING) == try_decode(
                 pb.RangeRequest, text.encode()
             ), text
 
@@ -78,9 +78,11 @@ def test_every_value_is_taken_or_refused_alike(name: str) -> None:
         '{"request_range":null}',
     ],
 )
-def test_every_element_is_taken_or_refused_alike(op: str) -> None:
+def test_incremental_and_one_shot_decoding_agree_on_list_elements(op: str) -> None:
     for text in (f'{{"success":[{op}]}}', f'{{"success":[{op},{op}]}}', f'{{"success":{op}}}'):
-        assert outcome(pb.TxnRequest, text.encode() + LONG) == outcome(pb.TxnRequest, text.encode())
+        assert try_decode(pb.TxnRequest, text.encode() + PADDING) == try_decode(
+            pb.TxnRequest, text.encode()
+        )
 
 
 @pytest.mark.parametrize(
@@ -91,31 +93,43 @@ def test_every_element_is_taken_or_refused_alike(op: str) -> None:
         b'{"compare":[' + b'{"key":"YQ=="},' * 30_000 + b"{}]}",
     ],
 )
-def test_many_values_are_read_in_pieces(body: bytes) -> None:
-    found, pauses = read(pb.TxnRequest, body)
-    assert len(found) == 1
+def test_many_values_are_decoded_incrementally(body: bytes) -> None:
+    decoded, pauses = decode_all(pb.TxnRequest, body)
+    assert len(decoded) == 1
     assert pauses > 100
 
 
-def begin(kind: Any, text: bytes, pieces: int) -> None:
-    messages = Messages(kind, text, LARGEST)
-    for _ in range(pieces):
-        assert messages.next() is None
+def decode_first_steps(message_type: Any, text: bytes, steps: int) -> None:
+    messages = JsonMessageDecoder(message_type, text, LIMITS)
+    for _ in range(steps):
+        assert messages.decode_next() is None
 
 
-def test_what_no_method_takes_is_refused_before_it_is_read() -> None:
+def test_request_with_too_many_elements_is_rejected_early() -> None:
     many = b"{}," * 1_000_000 + b"{}]}"
     with pytest.raises(errors.TooManyOps):
-        begin(pb.TxnRequest, b'{"success":[' + many, LARGEST.steps * MESSAGES_PER_STEP // PIECE + 1)
+        decode_first_steps(
+            pb.TxnRequest,
+            b'{"success":[' + many,
+            LIMITS.txn_ops * MAX_MESSAGES_PER_OP // VALUES_PER_STEP + 1,
+        )
     with pytest.raises(JsonError, match="more than"):
-        begin(pb.TxnRequest, b'{"unknown":[' + many, LARGEST.steps * VALUES_PER_STEP // PIECE)
+        decode_first_steps(
+            pb.TxnRequest,
+            b'{"unknown":[' + many,
+            LIMITS.txn_ops * MAX_VALUES_PER_OP // VALUES_PER_STEP,
+        )
 
 
 @pytest.mark.interpreted_only
-@pytest.mark.parametrize("how", ["plain", "escaped", "backslashes", "quotes", "pairs", "beyond"])
-def test_a_long_text_is_read_in_pieces(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "variant", ["plain", "escaped", "backslashes", "quotes", "pairs", "beyond"]
+)
+def test_long_string_is_decoded_incrementally(
+    variant: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Wherever it is cut: within an escape, or between the halves of a character."""
-    monkeypatch.setattr(reading, "TEXT", 1000)
+    monkeypatch.setattr(reading, "STRING_CHUNK_CHARS", 1000)
     text = {
         "plain": "a" * 30_000,
         "escaped": "\u00e4\n" * 5000,
@@ -123,35 +137,35 @@ def test_a_long_text_is_read_in_pieces(how: str, monkeypatch: pytest.MonkeyPatch
         "quotes": '"' * 9999,
         "pairs": "\U0001f600" * 5000,
         "beyond": "é€" * 9000,
-    }[how]
+    }[variant]
     for start in range(12):
-        whole = "x" * start + text
-        value = json.dumps(whole, ensure_ascii=how != "beyond")
+        expected = "x" * start + text
+        value = json.dumps(expected, ensure_ascii=variant != "beyond")
         for body in (f'{{"name":{value},"password":"p"}}', f'{{"x":[{value}],"name":{value}}}'):
-            [message], pauses = read(pb.AuthUserAddRequest, body.encode())
-            assert pb.AuthUserAddRequest.FromString(message).name == whole
+            [message], pauses = decode_all(pb.AuthUserAddRequest, body.encode())
+            assert pb.AuthUserAddRequest.FromString(message).name == expected
             assert pauses >= 8
 
 
 @pytest.mark.parametrize("end", ["", '\\"', '\\ud83d"}', '\\x"}', '\n"}', "\\"])
-def test_a_long_text_with_a_bad_end(end: str) -> None:
+def test_long_string_with_invalid_ending_is_rejected(end: str) -> None:
     with pytest.raises(JsonError):
-        read(pb.AuthUserAddRequest, b'{"name":"' + b"a" * 200_000 + end.encode())
+        decode_all(pb.AuthUserAddRequest, b'{"name":"' + b"a" * 200_000 + end.encode())
 
 
 def test_depth_is_bounded() -> None:
     for opening in (b"[", b'{"a":'):
         with pytest.raises(JsonError, match="max depth"):
-            read(pb.RangeRequest, b'{"a":' + opening * 100_000)
+            decode_all(pb.RangeRequest, b'{"a":' + opening * 100_000)
     fits = b"[" * (MAX_DEPTH - 1) + b"]" * (MAX_DEPTH - 1)
-    assert read(pb.RangeRequest, b'{"a":' + fits + b"}" + LONG)[0] == [b""]
+    assert decode_all(pb.RangeRequest, b'{"a":' + fits + b"}" + PADDING)[0] == [b""]
 
 
-@pytest.mark.parametrize("rest", [b"", LONG])
-def test_transactions_are_nested_as_deeply_as_etcd_takes_them(rest: bytes) -> None:
+@pytest.mark.parametrize("padding", [b"", PADDING])
+def test_transactions_can_nest_as_deeply_as_in_etcd(padding: bytes) -> None:
     text = b'{"success":[' + b'{"request_txn":{"success":[' * 127 + b"]}}" * 127 + b"]}"
-    [found] = read(pb.TxnRequest, text + rest)[0][:1]
-    assert found.count(b"\x12") >= 127
+    [decoded] = decode_all(pb.TxnRequest, text + padding)[0][:1]
+    assert decoded.count(b"\x12") >= 127
     deeper = b'{"success":[' + b'{"request_txn":{"success":[' * 300 + b"]}}" * 300 + b"]}"
     with pytest.raises(errors.TooManyOps):
-        read(pb.TxnRequest, deeper + rest)
+        decode_all(pb.TxnRequest, deeper + padding)

@@ -7,60 +7,62 @@ import asyncio
 import pytest
 
 from kvorum.member.api import shares as module
-from kvorum.member.api.shares import Shares
-from tests.harness.loops import story
+from kvorum.member.api.shares import FairScheduler
+from tests.harness.loops import async_test
 
 
-class Errand:
+class FakeJob:
     """So many steps of a client, the last of which may break."""
 
-    def __init__(self, client: str, steps: int, done: list[str], *, breaks: bool = False) -> None:
+    def __init__(
+        self, client: str, steps: int, step_log: list[str], *, fails: bool = False
+    ) -> None:
         self.client = client
-        self.left = steps
-        self.done = done
-        self.breaks = breaks
+        self.remaining = steps
+        self.step_log = step_log
+        self.fails = fails
         self.error: Exception | None = None
 
     def step(self) -> bool:
-        self.done.append(self.client)
-        self.left -= 1
-        if not self.left and self.breaks:
+        self.step_log.append(self.client)
+        self.remaining -= 1
+        if not self.remaining and self.fails:
             raise RuntimeError("broken")
-        return self.left > 0
+        return self.remaining > 0
 
     def fail(self, error: Exception) -> None:
         self.error = error
 
 
 @pytest.fixture
-def done(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+def step_log(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Whose steps were taken."""
-    done: list[str] = []
-    monkeypatch.setattr(module, "perf_counter", lambda: float(len(done)))
-    monkeypatch.setattr(module, "TURN_SECONDS", 3.0)
-    return done
+    step_log: list[str] = []
+    monkeypatch.setattr(module, "perf_counter", lambda: float(len(step_log)))
+    monkeypatch.setattr(module, "TIME_SLICE_SECONDS", 3.0)
+    return step_log
 
 
-@story
-async def test_clients_take_turns_and_the_loop_is_left_to_others(done: list[str]) -> None:
-    shares = Shares(asyncio.get_running_loop())
+@async_test
+async def test_scheduler_alternates_clients_and_yields_to_event_loop(step_log: list[str]) -> None:
+    scheduler = FairScheduler(asyncio.get_running_loop())
     for _ in range(5):
-        shares.add("a", Errand("a", 4, done))
-    shares.add("b", Errand("b", 2, done))
-    turns = [0]
-    while turns[-1] < 22:
+        scheduler.add("a", FakeJob("a", 4, step_log))
+    scheduler.add("b", FakeJob("b", 2, step_log))
+    totals = [0]
+    while totals[-1] < 22:
         await asyncio.sleep(0)
-        turns.append(len(done))
-    assert turns == [*range(0, 22, 3), 22]
-    assert done[:4] == ["a", "b", "a", "b"]
+        totals.append(len(step_log))
+    assert totals == [*range(0, 22, 3), 22]
+    assert step_log[:4] == ["a", "b", "a", "b"]
 
 
-@story
-async def test_work_that_breaks_keeps_nobody_from_his_turn(done: list[str]) -> None:
-    shares = Shares(asyncio.get_running_loop())
-    broken = Errand("a", 1, done, breaks=True)
-    shares.add("a", broken)
-    shares.add("b", Errand("b", 5, done))
-    while len(done) < 6:  # noqa: ASYNC110 - a turn of the loop is what is waited for
+@async_test
+async def test_failing_job_does_not_block_other_clients(step_log: list[str]) -> None:
+    scheduler = FairScheduler(asyncio.get_running_loop())
+    failing = FakeJob("a", 1, step_log, fails=True)
+    scheduler.add("a", failing)
+    scheduler.add("b", FakeJob("b", 5, step_log))
+    while len(step_log) < 6:  # noqa: ASYNC110 - a turn of the loop is what is waited for
         await asyncio.sleep(0)
-    assert isinstance(broken.error, RuntimeError)
+    assert isinstance(failing.error, RuntimeError)

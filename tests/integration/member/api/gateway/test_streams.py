@@ -11,42 +11,44 @@ from typing import Any
 import pytest
 
 from kvorum.common.errors import Code
-from kvorum.common.h2.server.local import LocalCall
+from kvorum.common.h2.server.local import InProcessCall
 from kvorum.embed import Member
 from kvorum.member.api import shares
-from kvorum.member.api.gateway.feeding import Feeder
-from kvorum.member.api.gateway.websocket import close_frame
-from tests.harness.embedded import serving, story
-from tests.harness.loops import until
-from tests.integration.member.api.gateway.test_websocket import TEXT, masked
+from kvorum.member.api.gateway.feeding import RequestStreamFeeder
+from kvorum.member.api.gateway.websocket import encode_close_frame
+from tests.harness.embedded import async_test, run_embedded_member
+from tests.harness.loops import poll_until
+from tests.integration.member.api.gateway.test_websocket import TEXT, build_client_frame
 
-WATCH = {"create_request": {"key": "AA==", "range_end": "AA=="}}
-CHUNKED = "transfer-encoding: chunked\r\n"
-UPGRADE = "upgrade: websocket\r\nconnection: upgrade\r\nsec-websocket-key: abc\r\n"
+WATCH_REQUEST = {"create_request": {"key": "AA==", "range_end": "AA=="}}
+CHUNKED_HEADER = "transfer-encoding: chunked\r\n"
+UPGRADE_HEADERS = "upgrade: websocket\r\nconnection: upgrade\r\nsec-websocket-key: abc\r\n"
 
-Pair = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+StreamPair = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
-async def send(member: Member, path: str, body: Any, headers: str = "", verb: str = "POST") -> Pair:
+async def send_request(
+    member: Member, path: str, body: Any, headers: str = "", verb: str = "POST"
+) -> StreamPair:
     port = member.config.listen_client_urls[0].port
     reader, writer = await asyncio.open_connection("127.0.0.1", port, limit=1 << 24)
     data = b"" if body is None else json.dumps(body).encode()
-    length = "" if headers == CHUNKED else f"content-length: {len(data)}\r\n"
+    length = "" if headers == CHUNKED_HEADER else f"content-length: {len(data)}\r\n"
     writer.write(f"{verb} {path} HTTP/1.1\r\nhost: a\r\n{headers}{length}\r\n".encode() + data)
     return reader, writer
 
 
-async def head(reader: asyncio.StreamReader) -> str:
+async def read_headers(reader: asyncio.StreamReader) -> str:
     return (await reader.readuntil(b"\r\n\r\n")).decode()
 
 
-async def line(reader: asyncio.StreamReader) -> Any:
+async def read_json_chunk(reader: asyncio.StreamReader) -> Any:
     """The next line of a plain stream. It is one chunk, however long: some clients rely on that."""
     size = int(await reader.readline(), 16)
     return json.loads((await reader.readexactly(size + 2))[:size])
 
 
-async def frame(reader: asyncio.StreamReader) -> bytes:
+async def read_frame(reader: asyncio.StreamReader) -> bytes:
     """What is in the next frame."""
     _, size = await reader.readexactly(2)
     if size == 126:
@@ -54,110 +56,118 @@ async def frame(reader: asyncio.StreamReader) -> bytes:
     return await reader.readexactly(size)
 
 
-async def until_no_watch(member: Member) -> None:
+async def wait_until_watches_close(member: Member) -> None:
     while member.server.state.hub.streams:  # noqa: ASYNC110 - nobody is told
         await asyncio.sleep(0.002)
 
 
-@story
-async def test_a_watch_lives_as_long_as_its_client(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (member, client):
-        reader, writer = await send(member, "/v3/watch", WATCH)
-        assert (await head(reader)).startswith("HTTP/1.1 200 ")
-        assert (await line(reader))["result"]["created"]
+@async_test
+async def test_watch_ends_when_client_disconnects(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (member, client):
+        reader, writer = await send_request(member, "/v3/watch", WATCH_REQUEST)
+        assert (await read_headers(reader)).startswith("HTTP/1.1 200 ")
+        assert (await read_json_chunk(reader))["result"]["created"]
         await client.put(b"k", b"v")
-        assert (await line(reader))["result"]["events"][0]["kv"]["key"] == "aw=="
+        assert (await read_json_chunk(reader))["result"]["events"][0]["kv"]["key"] == "aw=="
         writer.close()
-        await until_no_watch(member)
+        await wait_until_watches_close(member)
 
 
-@story
-async def test_a_large_event_is_one_chunk(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (member, client):
-        reader, writer = await send(member, "/v3/watch", WATCH)
-        await head(reader)
-        await line(reader)
+@async_test
+async def test_large_event_is_sent_as_single_chunk(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (member, client):
+        reader, writer = await send_request(member, "/v3/watch", WATCH_REQUEST)
+        await read_headers(reader)
+        await read_json_chunk(reader)
         await client.put(b"k", b"v" * 300_000)
-        value = (await line(reader))["result"]["events"][0]["kv"]["value"]
+        value = (await read_json_chunk(reader))["result"]["events"][0]["kv"]["value"]
         assert len(value) == 400_000
         writer.close()
 
 
-@story
-async def test_a_watch_ends_at_its_deadline(tmp_path: Path) -> None:
+@async_test
+async def test_watch_ends_at_its_deadline(tmp_path: Path) -> None:
     """Also one whose answer has begun."""
-    async with serving(tmp_path) as (member, _):
-        reader, _ = await send(member, "/v3/watch", WATCH, "grpc-timeout: 1S\r\n")
-        await head(reader)
-        assert (await line(reader))["result"]["created"]
-        assert (await line(reader))["error"]["code"] == Code.DEADLINE_EXCEEDED
-        await until_no_watch(member)
+    async with run_embedded_member(tmp_path) as (member, _):
+        reader, _ = await send_request(member, "/v3/watch", WATCH_REQUEST, "grpc-timeout: 1S\r\n")
+        await read_headers(reader)
+        assert (await read_json_chunk(reader))["result"]["created"]
+        assert (await read_json_chunk(reader))["error"]["code"] == Code.DEADLINE_EXCEEDED
+        await wait_until_watches_close(member)
 
 
-@story
-async def test_time_limits_that_have_passed(tmp_path: Path) -> None:
+@async_test
+async def test_grpc_timeout_header_edge_cases_match_etcd(tmp_path: Path) -> None:
     """As with etcd, whose gateway takes any whole number."""
-    async with serving(tmp_path) as (member, _):
-        for path, body in (("/v3/watch", WATCH), ("/v3/kv/range", {"key": "AA=="})):
-            for limit, code in (("-1S", 504), ("1n", 504), ("123456789S", 200), ("1x", 400)):
-                reader, writer = await send(member, path, body, f"grpc-timeout: {limit}\r\n")
-                assert (await head(reader)).startswith(f"HTTP/1.1 {code} ")
+    async with run_embedded_member(tmp_path) as (member, _):
+        for path, body in (("/v3/watch", WATCH_REQUEST), ("/v3/kv/range", {"key": "AA=="})):
+            for timeout, code in (("-1S", 504), ("1n", 504), ("123456789S", 200), ("1x", 400)):
+                reader, writer = await send_request(
+                    member, path, body, f"grpc-timeout: {timeout}\r\n"
+                )
+                assert (await read_headers(reader)).startswith(f"HTTP/1.1 {code} ")
                 writer.close()
 
 
-def local_calls() -> list[LocalCall]:
+def find_live_calls() -> list[InProcessCall]:
     """All that are in memory, also those of earlier tests."""
     gc.collect()
     # isinstance() would evaluate lazy objects that other tests left, such as Django's settings.
-    return [found for found in gc.get_objects() if issubclass(type(found), LocalCall)]
+    return [obj for obj in gc.get_objects() if issubclass(type(obj), InProcessCall)]
 
 
-@story
-async def test_nothing_is_kept_of_a_call_until_a_late_deadline(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (member, _):
-        before = len(local_calls())
-        _, writer = await send(member, "/v3/watch", WATCH, "grpc-timeout: 9999H\r\n")
+@async_test
+async def test_closed_call_is_freed_before_its_deadline(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (member, _):
+        before = len(find_live_calls())
+        _, writer = await send_request(
+            member, "/v3/watch", WATCH_REQUEST, "grpc-timeout: 9999H\r\n"
+        )
         while not member.server.state.hub.streams:  # noqa: ASYNC110 - nobody is told
             await asyncio.sleep(0.002)
         writer.close()
-        await until_no_watch(member)
-        await until(lambda: len(local_calls()) <= before)  # the last one may be on the stack
+        await wait_until_watches_close(member)
+        await poll_until(
+            lambda: len(find_live_calls()) <= before
+        )  # the last one may be on the stack
 
 
-@story
-async def test_a_watch_over_websocket(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (member, client):
-        reader, writer = await send(member, "/v3beta/watch", None, UPGRADE, "GET")
-        assert (await head(reader)).startswith("HTTP/1.1 101 ")
-        writer.write(masked(TEXT, json.dumps(WATCH).encode()))
-        assert json.loads(await frame(reader))["result"]["created"]
+@async_test
+async def test_watch_works_over_websocket(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (member, client):
+        reader, writer = await send_request(member, "/v3beta/watch", None, UPGRADE_HEADERS, "GET")
+        assert (await read_headers(reader)).startswith("HTTP/1.1 101 ")
+        writer.write(build_client_frame(TEXT, json.dumps(WATCH_REQUEST).encode()))
+        assert json.loads(await read_frame(reader))["result"]["created"]
         await client.put(b"k", b"v")
-        assert json.loads(await frame(reader))["result"]["events"][0]["kv"]["key"] == "aw=="
-        writer.write(masked(8, b"\x03\xe8"))
-        assert await reader.read() == close_frame(1000)
-        await until_no_watch(member)
+        assert json.loads(await read_frame(reader))["result"]["events"][0]["kv"]["key"] == "aw=="
+        writer.write(build_client_frame(8, b"\x03\xe8"))
+        assert await reader.read() == encode_close_frame(1000)
+        await wait_until_watches_close(member)
 
 
-@story
-async def test_renewals_over_websocket_wait_for_each_other(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (member, _):
-        reader, writer = await send(member, "/v3/lease/keepalive", None, UPGRADE, "GET")
-        await head(reader)
+@async_test
+async def test_websocket_keepalive_responses_are_in_order(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (member, _):
+        reader, writer = await send_request(
+            member, "/v3/lease/keepalive", None, UPGRADE_HEADERS, "GET"
+        )
+        await read_headers(reader)
         for number in range(100):
-            writer.write(masked(TEXT, b'{"ID":%d}' % (number + 1)))
-        answers = [json.loads(await frame(reader))["result"]["ID"] for _ in range(100)]
-        assert answers == [str(number + 1) for number in range(100)]
+            writer.write(build_client_frame(TEXT, b'{"ID":%d}' % (number + 1)))
+        responses = [json.loads(await read_frame(reader))["result"]["ID"] for _ in range(100)]
+        assert responses == [str(number + 1) for number in range(100)]
         writer.close()
 
 
 @pytest.mark.slow
-@story
-async def test_a_slow_reader_costs_bounded_memory(tmp_path: Path) -> None:
+@async_test
+async def test_slow_reader_uses_bounded_memory(tmp_path: Path) -> None:
     """It gets everything in the end: what does not fit is read from history."""
-    async with serving(tmp_path) as (member, client):
-        reader, writer = await send(member, "/v3/watch", WATCH)
-        await head(reader)
-        await line(reader)
+    async with run_embedded_member(tmp_path) as (member, client):
+        reader, writer = await send_request(member, "/v3/watch", WATCH_REQUEST)
+        await read_headers(reader)
+        await read_json_chunk(reader)
         transport: Any = writer.transport
         transport.pause_reading()
         for number in range(60):
@@ -168,52 +178,55 @@ async def test_a_slow_reader_costs_bounded_memory(tmp_path: Path) -> None:
         seen: list[str] = []
         while len(seen) < 60:
             seen += [
-                event["kv"]["mod_revision"] for event in (await line(reader))["result"]["events"]
+                event["kv"]["mod_revision"]
+                for event in (await read_json_chunk(reader))["result"]["events"]
             ]
         assert seen == [str(revision) for revision in range(2, 62)]
         writer.close()
-        await until_no_watch(member)
+        await wait_until_watches_close(member)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("how", ["body", "messages", "pings"])
-@story
-async def test_a_flood_of_messages_takes_turns_with_others(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
+@pytest.mark.parametrize("variant", ["body", "messages", "pings"])
+@async_test
+async def test_message_flood_does_not_starve_other_clients(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variant: str
 ) -> None:
     """One step in each turn of the loop, if there is no time for more. What was sent by a client
     that has gone is dropped."""
-    monkeypatch.setattr(shares, "TURN_SECONDS", 0.0)
-    steps = turns = 0
-    step = Feeder.step
+    monkeypatch.setattr(shares, "TIME_SLICE_SECONDS", 0.0)
+    steps = iterations = 0
+    step = RequestStreamFeeder.step
 
-    def counted(feeder: Feeder) -> bool:
+    def counting_step(feeder: RequestStreamFeeder) -> bool:
         nonlocal steps
         steps += 1
         return step(feeder)
 
-    def turn() -> None:
-        nonlocal turns
-        turns += 1
-        loop.call_soon(turn)
+    def count_iteration() -> None:
+        nonlocal iterations
+        iterations += 1
+        loop.call_soon(count_iteration)
 
-    monkeypatch.setattr(Feeder, "step", counted)
+    monkeypatch.setattr(RequestStreamFeeder, "step", counting_step)
     loop = asyncio.get_running_loop()
-    async with serving(tmp_path) as (member, client):
-        if how == "body":
-            _, writer = await send(member, "/v3/lease/keepalive", None, CHUNKED)
+    async with run_embedded_member(tmp_path) as (member, client):
+        if variant == "body":
+            _, writer = await send_request(member, "/v3/lease/keepalive", None, CHUNKED_HEADER)
             writer.write(b"%x\r\n%b\r\n0\r\n\r\n" % (100_000, b"{}" * 50_000))
         else:
-            reader, writer = await send(member, "/v3/lease/keepalive", None, UPGRADE, "GET")
-            await head(reader)
-            writer.write(masked(TEXT if how == "messages" else 9, b"{}") * 50_000)
+            reader, writer = await send_request(
+                member, "/v3/lease/keepalive", None, UPGRADE_HEADERS, "GET"
+            )
+            await read_headers(reader)
+            writer.write(build_client_frame(TEXT if variant == "messages" else 9, b"{}") * 50_000)
         while steps < 20:  # noqa: ASYNC110 - the steps are the server's
             await asyncio.sleep(0)
         steps = 0
-        turn()
+        count_iteration()
         for _ in range(5):
             await client.put(b"k", b"v")
-        assert 0 < steps <= turns
+        assert 0 < steps <= iterations
         writer.transport.abort()
         while steps:
             steps = 0

@@ -7,18 +7,18 @@ import random
 import pytest
 
 from kvorum.member.api.gateway.websocket import (
-    SocketReader,
-    accept_key,
-    close_frame,
-    fragments,
-    frame,
+    WebSocketReader,
+    compute_websocket_accept,
+    encode_close_frame,
+    encode_text_frames,
+    encode_websocket_frame,
 )
 
-MAX_MESSAGE = 1024 * 1024
+MAX_MESSAGE_BYTES = 1024 * 1024
 TEXT, BINARY, CLOSE, PING, PONG = 1, 2, 8, 9, 10
 
 
-def told(reader: SocketReader, data: bytes) -> tuple[list[bytes], list[bytes]]:
+def feed_and_collect(reader: WebSocketReader, data: bytes) -> tuple[list[bytes], list[bytes]]:
     """The messages that are complete now, and what has to be sent back."""
     messages, replies = [], []
     reader.feed(data)
@@ -28,69 +28,78 @@ def told(reader: SocketReader, data: bytes) -> tuple[list[bytes], list[bytes]]:
     return messages, replies
 
 
-def masked(kind: int, payload: bytes, *, final: bool = True, mask: bytes = b"\1\2\3\4") -> bytes:
+def build_client_frame(
+    opcode: int, payload: bytes, *, final: bool = True, mask: bytes = b"\1\2\3\4"
+) -> bytes:
     """A client's frame, made from one of ours."""
-    plain = frame(kind, payload)
-    size = len(plain) - len(payload)
-    head = bytes((plain[0] if final else kind, plain[1] | 0x80)) + plain[2:size]
+    unmasked = encode_websocket_frame(opcode, payload)
+    size = len(unmasked) - len(payload)
+    header = bytes((unmasked[0] if final else opcode, unmasked[1] | 0x80)) + unmasked[2:size]
     repeated = (mask * (len(payload) // 4 + 1))[: len(payload)]
-    hidden = int.from_bytes(payload, "big") ^ int.from_bytes(repeated, "big")
-    return head + mask + hidden.to_bytes(len(payload), "big")
+    masked_payload = int.from_bytes(payload, "big") ^ int.from_bytes(repeated, "big")
+    return header + mask + masked_payload.to_bytes(len(payload), "big")
 
 
-def test_the_key_of_the_rfc() -> None:
-    assert accept_key("dGhlIHNhbXBsZSBub25jZQ==") == "s3pPLMBiTxaQ9kYGzzhZRbK+xOo="
+def test_accept_key_matches_rfc_example() -> None:
+    assert compute_websocket_accept("dGhlIHNhbXBsZSBub25jZQ==") == "s3pPLMBiTxaQ9kYGzzhZRbK+xOo="
 
 
 @pytest.mark.parametrize("size", [0, 1, 125, 126, 65535, 65536, 200_001])
-def test_messages_of_all_sizes_in_any_pieces(size: int) -> None:
+def test_messages_of_all_sizes_are_reassembled_from_chunks(size: int) -> None:
     payload = random.Random(size).randbytes(size)
-    data = masked(TEXT, payload) + masked(BINARY, payload)
-    cut = max(1, len(data) // 7)
-    reader = SocketReader(MAX_MESSAGE)
-    found = [
+    data = build_client_frame(TEXT, payload) + build_client_frame(BINARY, payload)
+    chunk_size = max(1, len(data) // 7)
+    reader = WebSocketReader(MAX_MESSAGE_BYTES)
+    messages = [
         message
-        for at in range(0, len(data), cut)
-        for message in told(reader, data[at : at + cut])[0]
+        for offset in range(0, len(data), chunk_size)
+        for message in feed_and_collect(reader, data[offset : offset + chunk_size])[0]
     ]
-    assert found == [payload, payload]
+    assert messages == [payload, payload]
 
 
-def test_a_ping_between_the_fragments_of_a_message() -> None:
-    reader = SocketReader(MAX_MESSAGE)
-    parts = masked(TEXT, b"ab", final=False) + masked(PING, b"?") + masked(0, b"cd")
-    assert told(reader, parts) == ([b"abcd"], [frame(PONG, b"?")])
+def test_ping_between_fragments_gets_pong() -> None:
+    reader = WebSocketReader(MAX_MESSAGE_BYTES)
+    parts = (
+        build_client_frame(TEXT, b"ab", final=False)
+        + build_client_frame(PING, b"?")
+        + build_client_frame(0, b"cd")
+    )
+    assert feed_and_collect(reader, parts) == ([b"abcd"], [encode_websocket_frame(PONG, b"?")])
 
 
-def test_a_close_is_answered_and_the_rest_not_read() -> None:
-    reader = SocketReader(MAX_MESSAGE)
-    late = masked(TEXT, b"late")
-    assert told(reader, masked(CLOSE, b"\x03\xe8bye") + late) == ([], [close_frame(1000)])
+def test_close_is_acknowledged_and_later_frames_are_ignored() -> None:
+    reader = WebSocketReader(MAX_MESSAGE_BYTES)
+    late = build_client_frame(TEXT, b"late")
+    assert feed_and_collect(reader, build_client_frame(CLOSE, b"\x03\xe8bye") + late) == (
+        [],
+        [encode_close_frame(1000)],
+    )
     assert reader.closed
-    assert told(reader, late) == ([], [])
+    assert feed_and_collect(reader, late) == ([], [])
 
 
 @pytest.mark.parametrize(
     ("data", "code"),
     [
-        (b"".join(fragments(iter(["not masked"]))), 1002),
-        (masked(0, b"nothing to continue"), 1002),
-        (masked(TEXT, b"a", final=False) + masked(TEXT, b"b"), 1002),
-        (masked(3, b"an unknown kind"), 1002),
-        (masked(PING, b"x" * 126), 1002),
-        (masked(PING, b"x", final=False), 1002),
+        (b"".join(encode_text_frames(iter(["not masked"]))), 1002),
+        (build_client_frame(0, b"nothing to continue"), 1002),
+        (build_client_frame(TEXT, b"a", final=False) + build_client_frame(TEXT, b"b"), 1002),
+        (build_client_frame(3, b"an unknown kind"), 1002),
+        (build_client_frame(PING, b"x" * 126), 1002),
+        (build_client_frame(PING, b"x", final=False), 1002),
         (b"\xc1\x80\0\0\0\0", 1002),
-        (b"\x81\xff" + (MAX_MESSAGE + 1).to_bytes(8, "big"), 1009),
+        (b"\x81\xff" + (MAX_MESSAGE_BYTES + 1).to_bytes(8, "big"), 1009),
     ],
 )
-def test_who_breaks_the_rules_is_told_so(data: bytes, code: int) -> None:
-    reader = SocketReader(MAX_MESSAGE)
-    assert told(reader, data) == ([], [close_frame(code)])
+def test_protocol_violation_closes_with_error_code(data: bytes, code: int) -> None:
+    reader = WebSocketReader(MAX_MESSAGE_BYTES)
+    assert feed_and_collect(reader, data) == ([], [encode_close_frame(code)])
     assert reader.closed
 
 
-def test_a_message_in_fragments_has_the_same_limit() -> None:
-    reader = SocketReader(MAX_MESSAGE)
-    part = masked(TEXT, b"x" * (MAX_MESSAGE // 2), final=False, mask=b"\0\0\0\0")
-    rest = masked(0, b"x" * (MAX_MESSAGE // 2 + 1), final=False, mask=b"\0\0\0\0")
-    assert told(reader, part + rest) == ([], [close_frame(1009)])
+def test_size_limit_applies_to_fragmented_message() -> None:
+    reader = WebSocketReader(MAX_MESSAGE_BYTES)
+    part = build_client_frame(TEXT, b"x" * (MAX_MESSAGE_BYTES // 2), final=False, mask=b"\0\0\0\0")
+    rest = build_client_frame(0, b"x" * (MAX_MESSAGE_BYTES // 2 + 1), final=False, mask=b"\0\0\0\0")
+    assert feed_and_collect(reader, part + rest) == ([], [encode_close_frame(1009)])

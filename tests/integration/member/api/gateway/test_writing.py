@@ -9,17 +9,17 @@ import pytest
 
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import mvccpb
-from kvorum.common.pb.wire import delimited
+from kvorum.common.pb.wire import encode_delimited
 from kvorum.member.api.gateway import writing
-from kvorum.member.api.gateway.jsonpb import to_json
-from kvorum.member.api.gateway.websocket import fragments
-from kvorum.member.api.gateway.writing import AT_ONCE, pieces
-from tests.integration.member.api.gateway.test_jsonpb import KINDS, samples
+from kvorum.member.api.gateway.jsonpb import message_to_json
+from kvorum.member.api.gateway.websocket import encode_text_frames
+from kvorum.member.api.gateway.writing import BYTES_PER_STEP, iter_json_chunks
+from tests.integration.member.api.gateway.test_jsonpb import MESSAGE_TYPES, build_sample_message
 
 KVS = [mvccpb.KeyValue(key=b"%d" % n, value=b"v" * (n % 50), version=n) for n in range(5000)]
 
 
-def nested(response: Any, depth: int) -> Any:
+def nest_in_txn_responses(response: Any, depth: int) -> Any:
     """The answer to a transaction that has this range in as many others."""
     for _ in range(depth):
         outer = pb.TxnResponse(succeeded=True)
@@ -28,10 +28,14 @@ def nested(response: Any, depth: int) -> Any:
     return response.response_txn
 
 
-LONG = {
+LARGE_MESSAGES = {
     "a range": pb.RangeResponse(kvs=KVS, count=5000),
-    "a transaction": nested(pb.ResponseOp(response_range=pb.RangeResponse(kvs=KVS)), 1),
-    "nested ones": nested(pb.ResponseOp(response_range=pb.RangeResponse(kvs=KVS)), 30),
+    "a transaction": nest_in_txn_responses(
+        pb.ResponseOp(response_range=pb.RangeResponse(kvs=KVS)), 1
+    ),
+    "nested ones": nest_in_txn_responses(
+        pb.ResponseOp(response_range=pb.RangeResponse(kvs=KVS)), 30
+    ),
     "a deletion": pb.DeleteRangeResponse(deleted=5000, prev_kvs=KVS),
     "events": pb.WatchResponse(events=[mvccpb.Event(kv=kv) for kv in KVS]),
     "leases": pb.LeaseLeasesResponse(leases=[pb.LeaseStatus(ID=n) for n in range(9000)]),
@@ -46,45 +50,61 @@ LONG = {
 
 
 @pytest.mark.interpreted_only
-@pytest.mark.parametrize("kind", sorted(KINDS, key=str), ids=lambda kind: kind.DESCRIPTOR.name)
-def test_pieces_are_the_same_json(kind: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "message_type",
+    sorted(MESSAGE_TYPES, key=str),
+    ids=lambda message_type: message_type.DESCRIPTOR.name,
+)
+def test_incremental_encoding_matches_one_shot_encoding(
+    message_type: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Also of a message that has each field at every place where one can be long."""
-    encoded = samples(kind).SerializeToString()
-    expected = to_json(kind.FromString(encoded))
-    assert "".join(pieces(kind, encoded)) == expected
+    encoded = build_sample_message(message_type).SerializeToString()
+    expected = message_to_json(message_type.FromString(encoded))
+    assert "".join(iter_json_chunks(message_type, encoded)) == expected
     for size in (0, 1, 20):
-        monkeypatch.setattr(writing, "AT_ONCE", size)
-        assert "".join(pieces(kind, encoded)) == expected
+        monkeypatch.setattr(writing, "BYTES_PER_STEP", size)
+        assert "".join(iter_json_chunks(message_type, encoded)) == expected
 
 
 @pytest.mark.interpreted_only
-@pytest.mark.parametrize("what", LONG)
-def test_a_long_message_comes_in_small_pieces(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    message = LONG[what]
+@pytest.mark.parametrize("name", LARGE_MESSAGES)
+def test_large_message_is_encoded_in_small_pieces(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    message = LARGE_MESSAGES[name]
     sizes = []
 
-    def parsed(kind: Any, data: bytes) -> Any:
+    def parse_and_record_size(message_type: Any, data: bytes) -> Any:
         sizes.append(len(data))
-        return kind.FromString(data)
+        return message_type.FromString(data)
 
-    monkeypatch.setattr(writing, "parsed", parsed)
-    texts = list(pieces(type(message), message.SerializeToString()))
-    assert "".join(texts) == to_json(message)
-    assert max(map(len, texts)) < 20 * AT_ONCE
-    assert max(sizes, default=0) < 2 * AT_ONCE
+    monkeypatch.setattr(writing, "parse_protobuf", parse_and_record_size)
+    texts = list(iter_json_chunks(type(message), message.SerializeToString()))
+    assert "".join(texts) == message_to_json(message)
+    assert max(map(len, texts)) < 20 * BYTES_PER_STEP
+    assert max(sizes, default=0) < 2 * BYTES_PER_STEP
 
 
-def test_fields_in_any_order_and_number() -> None:
+def test_reordered_and_duplicate_fields_are_merged() -> None:
     """As protobuf allows: the parts of a message are merged, and the last number counts."""
-    kv = delimited(2, mvccpb.KeyValue(key=b"k", value=b"v" * 9000).SerializeToString())
+    kv = encode_delimited(2, mvccpb.KeyValue(key=b"k", value=b"v" * 9000).SerializeToString())
     early, late = (pb.ResponseHeader(**{name: 5}) for name in ("cluster_id", "revision"))
-    parts = [kv, delimited(1, early.SerializeToString()), b"\x20\x07", kv, b"\x20\x00\x18\x00"]
-    encoded = b"".join([*parts, delimited(1, late.SerializeToString()), delimited(99, b"unknown")])
-    text = "".join(pieces(pb.RangeResponse, encoded))
-    assert json.loads(text) == json.loads(to_json(pb.RangeResponse.FromString(encoded)))
+    parts = [
+        kv,
+        encode_delimited(1, early.SerializeToString()),
+        b"\x20\x07",
+        kv,
+        b"\x20\x00\x18\x00",
+    ]
+    encoded = b"".join(
+        [*parts, encode_delimited(1, late.SerializeToString()), encode_delimited(99, b"unknown")]
+    )
+    text = "".join(iter_json_chunks(pb.RangeResponse, encoded))
+    assert json.loads(text) == json.loads(message_to_json(pb.RangeResponse.FromString(encoded)))
 
 
-def test_a_message_over_websocket_comes_in_fragments() -> None:
-    frames = [frame for frame in fragments(iter(["", "a", "", "b", "c"])) if frame]
+def test_websocket_message_is_sent_in_fragments() -> None:
+    frames = [frame for frame in encode_text_frames(iter(["", "a", "", "b", "c"])) if frame]
     assert frames == [b"\x01\x01a", b"\x00\x01b", b"\x80\x01c"]
-    assert [frame for frame in fragments(iter(["a"])) if frame] == [b"\x81\x01a"]
+    assert [frame for frame in encode_text_frames(iter(["a"])) if frame] == [b"\x81\x01a"]

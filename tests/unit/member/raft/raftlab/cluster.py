@@ -1,6 +1,6 @@
 """A cluster in one process: members with storage, their pending work, and the network between.
 
-The traces call one round of `take_messages`, `take_reads`, `take_unstable` and `take_committed` a
+The traces call one round of `take_messages`, `take_read_states`, `take_unstable` and `take_committed` a
 Ready. Everything that is printed comes from the results of these calls.
 """
 
@@ -15,7 +15,7 @@ from kvorum.common.types import MemberID
 from kvorum.member.raft.codec import decode_entry_conf_change
 from kvorum.member.raft.config import Config
 from kvorum.member.raft.errors import RaftError
-from kvorum.member.raft.rawnode import RawNode, Write
+from kvorum.member.raft.rawnode import PendingWrite, RawNode
 from kvorum.member.raft.step import step
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import (
@@ -28,29 +28,29 @@ from kvorum.member.raft.types import (
     SnapshotMetadata,
 )
 from tests.unit.member.raft.raftlab import describe
-from tests.unit.member.raft.raftlab.driver import store
-from tests.unit.member.raft.raftlab.output import Output
+from tests.unit.member.raft.raftlab.driver import persist_write
+from tests.unit.member.raft.raftlab.output import TraceLogger
 
 
-class Delivery(NamedTuple):
+class InFlightMessage(NamedTuple):
     """A call to a member that waits in the network until the trace delivers it."""
 
     to: MemberID
-    kind: MsgType
+    msg_type: MsgType
     text: str
-    call: Callable[[], object]
+    deliver: Callable[[], object]
     local: bool = True
 
 
-class Job(NamedTuple):
+class StorageJob(NamedTuple):
     """Work for one of a member's storage threads, and the calls that follow when it is done."""
 
     text: str
-    work: Callable[[], None]
-    responses: list[Delivery]
+    run: Callable[[], None]
+    responses: list[InFlightMessage]
 
 
-class HistoryStorage(MemoryStorage):
+class SnapshotHistoryStorage(MemoryStorage):
     """Gives out the snapshot of the newest state, whatever the log was last compacted to."""
 
     def __init__(self) -> None:
@@ -61,18 +61,20 @@ class HistoryStorage(MemoryStorage):
         return self.history[-1]
 
 
-class Member:
+class TraceMember:
     """A member whose state machine appends all it is given to one string of bytes. If it is
-    ``threaded``, it writes and applies only when the trace says so."""
+    ``async_storage``, it writes and applies only when the trace says so."""
 
-    def __init__(self, config: Config, storage: HistoryStorage, *, threaded: bool) -> None:
+    def __init__(
+        self, config: Config, storage: SnapshotHistoryStorage, *, async_storage: bool
+    ) -> None:
         self.config = config
         self.storage = storage
         self.node = RawNode(config)
-        self.threaded = threaded
-        self.role = (self.node.raft.lead, self.node.raft.state)  # as last printed
-        self.append_work: deque[Job] = deque()
-        self.apply_work: deque[Job] = deque()
+        self.async_storage = async_storage
+        self.soft_state = (self.node.raft.lead, self.node.raft.state)  # as last printed
+        self.append_jobs: deque[StorageJob] = deque()
+        self.apply_jobs: deque[StorageJob] = deque()
 
     @property
     def id(self) -> MemberID:
@@ -82,191 +84,219 @@ class Member:
         raft = self.node.raft
         log = raft.log
         can_apply = log.applying < min(log.committed, log.offset - 1) and not log.unstable_snapshot
-        return self.node.has_output() or can_apply or self.role != (raft.lead, raft.state)
+        return self.node.has_output() or can_apply or self.soft_state != (raft.lead, raft.state)
 
-    def apply(self, entries: Iterable[Entry]) -> None:
+    def apply_entries(self, entries: Iterable[Entry]) -> None:
         history = self.storage.history
         for entry in entries:
-            before = history[-1]
-            conf_state: ConfState = before.metadata.conf_state
+            previous = history[-1]
+            conf_state: ConfState = previous.metadata.conf_state
             update = entry.data
             if entry.type is not EntryType.NORMAL:
                 change = decode_entry_conf_change(entry)
                 conf_state = self.node.apply_conf_change(change)
                 update = change.context
             meta = SnapshotMetadata(conf_state, entry.index, entry.term)
-            history.append(Snapshot(before.data + update, meta))
+            history.append(Snapshot(previous.data + update, meta))
 
 
-class Cluster:
+class TraceCluster:
     """Members 1 to n, and the messages under way between them."""
 
-    def __init__(self, output: Output) -> None:
+    def __init__(self, output: TraceLogger) -> None:
         self.output = output
-        self.members: list[Member] = []
-        self.network: list[Delivery] = []
+        self.members: list[TraceMember] = []
+        self.in_flight: list[InFlightMessage] = []
 
-    def member(self, number: int) -> Member:
-        return self.members[number - 1]
+    def get_member(self, member_id: int) -> TraceMember:
+        return self.members[member_id - 1]
 
-    def chosen(self, numbers: Iterable[int]) -> list[Member]:
+    def select_members(self, member_ids: Iterable[int]) -> list[TraceMember]:
         """The members with these numbers, all if there are none."""
-        return [self.member(number) for number in numbers] or self.members
+        return [self.get_member(member_id) for member_id in member_ids] or self.members
 
     # --- one piece of work
 
-    def process_ready(self, member: Member) -> None:
-        if member.threaded:
-            self._hand_to_threads(member)
+    def process_ready(self, member: TraceMember) -> None:
+        if member.async_storage:
+            self._process_ready_async(member)
         else:
-            self._do_at_once(member)
+            self._process_ready_sync(member)
 
-    def _hand_to_threads(self, member: Member) -> None:
+    def _process_ready_async(self, member: TraceMember) -> None:
         node = member.node
         messages, write, batch = node.take_messages(), node.take_unstable(), node.take_committed()
         jobs = []
         if write is not None:
-            jobs.append(self._append_job(member, write))
-            member.append_work.append(jobs[-1])
+            jobs.append(self._make_append_job(member, write))
+            member.append_jobs.append(jobs[-1])
         if batch:
-            jobs.append(_apply_job(member, batch))
-            member.apply_work.append(jobs[-1])
-        shown = [describe.with_responses(job.text, [r.text for r in job.responses]) for job in jobs]
-        self._show_ready(member, write, batch, [*map(describe.message, messages), *shown])
+            jobs.append(_make_apply_job(member, batch))
+            member.apply_jobs.append(jobs[-1])
+        job_lines = [
+            describe.format_with_responses(job.text, [r.text for r in job.responses])
+            for job in jobs
+        ]
+        self._print_ready(
+            member, write, batch, [*map(describe.format_message, messages), *job_lines]
+        )
         self.send(messages)
 
-    def _append_job(self, member: Member, write: Write) -> Job:
+    def _make_append_job(self, member: TraceMember, write: PendingWrite) -> StorageJob:
         # A trace delivers the held messages one by one, so they are taken out of the write.
-        responses, write.held = [self._delivery(m) for m in write.held], []
-        if write.last is not None or write.snapshot is not None:
-            text, call = describe.persisted(member.id, write), partial(member.node.persisted, write)
-            responses.append(Delivery(member.id, MsgType.STORAGE_APPEND_RESP, text, call))
-        work = partial(store, member.storage, write)
-        return Job(describe.take_unstable(member.id, write), work, responses)
+        responses, write.deferred_messages = (
+            [self._make_in_flight_message(m) for m in write.deferred_messages],
+            [],
+        )
+        if write.last_entry_id is not None or write.snapshot is not None:
+            text, deliver = (
+                describe.format_storage_append_response(member.id, write),
+                partial(member.node.on_persisted, write),
+            )
+            responses.append(InFlightMessage(member.id, MsgType.STORAGE_APPEND_RESP, text, deliver))
+        work = partial(persist_write, member.storage, write)
+        return StorageJob(describe.format_storage_append(member.id, write), work, responses)
 
-    def _do_at_once(self, member: Member) -> None:
+    def _process_ready_sync(self, member: TraceMember) -> None:
         node = member.node
         messages, write = node.take_messages(), node.take_unstable()
-        own = []
+        self_addressed = []
         if write is not None:
             # In the traces, a member counts its own vote or acknowledgement after it has applied.
-            own = [m for m in write.held if m.to == member.id]
-            write.held = [m for m in write.held if m.to != member.id]
-            store(member.storage, write)
-            messages += node.persisted(write)
+            self_addressed = [m for m in write.deferred_messages if m.to == member.id]
+            write.deferred_messages = [m for m in write.deferred_messages if m.to != member.id]
+            persist_write(member.storage, write)
+            messages += node.on_persisted(write)
         batch = node.take_committed()
-        self._show_ready(member, write, batch, [*map(describe.message, messages)])
-        member.apply(batch)
+        self._print_ready(member, write, batch, [*map(describe.format_message, messages)])
+        member.apply_entries(batch)
         self.send(messages)
-        for m in own:
+        for m in self_addressed:
             step(node.raft, m)
         if batch:
-            node.applied(batch[-1].index)
+            node.on_applied(batch[-1].index)
 
-    def _show_ready(
-        self, member: Member, write: Write | None, batch: list[Entry], messages: list[str]
+    def _print_ready(
+        self,
+        member: TraceMember,
+        write: PendingWrite | None,
+        batch: list[Entry],
+        messages: list[str],
     ) -> None:
         raft, body = member.node.raft, ""
-        if member.role != (raft.lead, raft.state):
-            member.role = (raft.lead, raft.state)
+        if member.soft_state != (raft.lead, raft.state):
+            member.soft_state = (raft.lead, raft.state)
             body = f"Lead:{raft.lead} State:{raft.state}\n"
-        body += "".join(describe.write(write, member.node.take_reads()))
+        body += "".join(describe.format_ready_lines(write, member.node.take_read_states()))
         if batch:
-            body += "CommittedEntries:\n" + describe.entries(batch)
+            body += "CommittedEntries:\n" + describe.format_entries(batch)
         if messages:
             body += "Messages:\n" + "".join(f"{text}\n" for text in messages)
         sync = str(write is not None and write.must_sync).lower()
         self.output.write(f"Ready MustSync={sync}:\n{body}" if body else "<empty Ready>")
 
-    def process_append(self, member: Member) -> None:
-        self._process(member.append_work, "append")
+    def process_append(self, member: TraceMember) -> None:
+        self._process_next_job(member.append_jobs, "append")
 
-    def process_apply(self, member: Member) -> None:
-        self._process(member.apply_work, "apply")
+    def process_apply(self, member: TraceMember) -> None:
+        self._process_next_job(member.apply_jobs, "apply")
 
-    def _process(self, jobs: deque[Job], name: str) -> None:
+    def _process_next_job(self, jobs: deque[StorageJob], name: str) -> None:
         if not jobs:
             self.output.write(f"no {name} work to perform")
             return
         job = jobs.popleft()
         self.output.write(f"Processing:\n{job.text}\n")
-        job.work()
+        job.run()
         self.output.write("Responses:\n" + "".join(f"{r.text}\n" for r in job.responses))
-        self.network += job.responses
+        self.in_flight += job.responses
 
     # --- the network
 
     def send(self, messages: Iterable[Message]) -> None:
-        self.network += map(self._delivery, messages)
+        self.in_flight += map(self._make_in_flight_message, messages)
 
-    def _delivery(self, m: Message) -> Delivery:
-        def call() -> None:
-            self.member(m.to).node.step(m)
+    def _make_in_flight_message(self, m: Message) -> InFlightMessage:
+        def deliver() -> None:
+            self.get_member(m.to).node.step(m)
 
-        return Delivery(m.to, m.type, describe.message(m), call, local=m.from_ == m.to)
+        return InFlightMessage(
+            m.to, m.type, describe.format_message(m), deliver, local=m.from_ == m.to
+        )
 
-    def pending(
-        self, to: int, kind: MsgType | None = None, *, drop: bool = False
-    ) -> list[Delivery]:
+    def get_pending_messages(
+        self, to: int, msg_type: MsgType | None = None, *, drop: bool = False
+    ) -> list[InFlightMessage]:
         """The messages under way to ``to``; local ones cannot be dropped."""
         return [
-            one
-            for one in self.network
-            if one.to == to and (kind is None or one.kind is kind) and not (drop and one.local)
+            delivery
+            for delivery in self.in_flight
+            if delivery.to == to
+            and (msg_type is None or delivery.msg_type is msg_type)
+            and not (drop and delivery.local)
         ]
 
-    def deliver(self, to: int, kind: MsgType | None = None, *, drop: bool = False) -> int:
+    def deliver_messages(
+        self, to: int, msg_type: MsgType | None = None, *, drop: bool = False
+    ) -> int:
         """Deliver or drop the messages under way to ``to``; returns how many there were."""
-        deliveries = self.pending(to, kind, drop=drop)
-        taken = {id(one) for one in deliveries}
-        self.network = [one for one in self.network if id(one) not in taken]
-        for one in deliveries:
-            self.output.write(f"{'dropped: ' if drop else ''}{one.text}\n")
+        deliveries = self.get_pending_messages(to, msg_type, drop=drop)
+        taken = {id(delivery) for delivery in deliveries}
+        self.in_flight = [delivery for delivery in self.in_flight if id(delivery) not in taken]
+        for delivery in deliveries:
+            self.output.write(f"{'dropped: ' if drop else ''}{delivery.text}\n")
             try:
                 if not drop:
-                    one.call()
+                    delivery.deliver()
             except RaftError as error:
                 self.output.write(f"{error}\n")
         return len(deliveries)
 
     # --- until nothing is left to do
 
-    def stabilize(self, members: list[Member]) -> None:
-        while self._round(members):
+    def stabilize(self, members: list[TraceMember]) -> None:
+        while self._run_stabilize_round(members):
             pass
 
-    def _round(self, members: list[Member]) -> bool:
-        busy = False
+    def _run_stabilize_round(self, members: list[TraceMember]) -> bool:
+        did_work = False
         for member in members:
             if member.has_work():
-                busy = True
+                did_work = True
                 self.output.write(f"> {member.id} handling Ready\n")
                 with self.output.indented():
                     self.process_ready(member)
         for member in members:
-            if self.pending(member.id):
-                busy = True
+            if self.get_pending_messages(member.id):
+                did_work = True
                 self.output.write(f"> {member.id} receiving messages\n")
                 with self.output.indented():
-                    self.deliver(member.id)
+                    self.deliver_messages(member.id)
         for member in members:
-            if member.append_work:
-                busy = True
+            if member.append_jobs:
+                did_work = True
                 self.output.write(f"> {member.id} processing append thread\n")
-                while member.append_work:
+                while member.append_jobs:
                     with self.output.indented():
                         self.process_append(member)
         for member in members:
-            if member.apply_work:
-                busy = True
+            if member.apply_jobs:
+                did_work = True
                 self.output.write(f"> {member.id} processing apply thread\n")
-                while member.apply_work:
+                while member.apply_jobs:
                     with self.output.indented():
                         self.process_apply(member)
-        return busy
+        return did_work
 
 
-def _apply_job(member: Member, batch: list[Entry]) -> Job:
-    text, call = describe.applied(member.id, batch), partial(member.node.applied, batch[-1].index)
-    done = Delivery(member.id, MsgType.STORAGE_APPLY_RESP, text, call)
-    return Job(describe.take_committed(member.id, batch), partial(member.apply, batch), [done])
+def _make_apply_job(member: TraceMember, batch: list[Entry]) -> StorageJob:
+    text, deliver = (
+        describe.format_storage_apply_response(member.id, batch),
+        partial(member.node.on_applied, batch[-1].index),
+    )
+    response = InFlightMessage(member.id, MsgType.STORAGE_APPLY_RESP, text, deliver)
+    return StorageJob(
+        describe.format_storage_apply(member.id, batch),
+        partial(member.apply_entries, batch),
+        [response],
+    )

@@ -18,11 +18,11 @@ from pathlib import Path
 
 SEPARATOR = "----"
 
-_ARGUMENT = re.compile(r"\s*([^\s=]+)(?:=(\([^)]*\)|\S*))?")
+_ARGUMENT_PATTERN = re.compile(r"\s*([^\s=]+)(?:=(\([^)]*\)|\S*))?")
 
 
 @dataclass
-class Argument:
+class CommandArgument:
     """``key`` alone has no values; ``key=v`` has one, ``key=(a,b)`` has two."""
 
     key: str
@@ -30,75 +30,75 @@ class Argument:
 
 
 @dataclass
-class Case:
+class TraceCase:
     """One command with the output it must have."""
 
     line: int
     command: str
-    arguments: list[Argument]
+    arguments: list[CommandArgument]
     input: str
     expected: str
 
-    def numbers(self) -> list[int]:
+    def get_positional_ints(self) -> list[int]:
         """The arguments without a value, as numbers."""
         return [int(argument.key) for argument in self.arguments if not argument.values]
 
-    def options(self) -> dict[str, list[str]]:
+    def get_options(self) -> dict[str, list[str]]:
         """The arguments with values."""
         return {argument.key: argument.values for argument in self.arguments if argument.values}
 
 
-def _parse_directive(text: str) -> tuple[str, list[Argument]]:
-    command, *found = _ARGUMENT.findall(text)
+def _parse_directive(text: str) -> tuple[str, list[CommandArgument]]:
+    command, *matches = _ARGUMENT_PATTERN.findall(text)
     arguments = []
-    for key, raw in found:
+    for key, raw in matches:
         inner = raw[1:-1] if raw.startswith("(") else raw
         values = [value.strip() for value in inner.split(",")] if raw else []
-        arguments.append(Argument(key, values))
+        arguments.append(CommandArgument(key, values))
     return command[0], arguments
 
 
-def parse(text: str) -> list[Case]:
+def parse_trace(text: str) -> list[TraceCase]:
     """Every case of a trace file, in order."""
     lines = text.split("\n")
     cases = []
-    place = 0
-    while place < len(lines):
-        line = lines[place].strip()
-        place += 1
+    pos = 0
+    while pos < len(lines):
+        line = lines[pos].strip()
+        pos += 1
         if not line or line.startswith("#"):
             continue
-        start = place
+        start = pos
         while line.endswith("\\"):
-            line = line[:-1].rstrip() + " " + lines[place].strip()
-            place += 1
+            line = line[:-1].rstrip() + " " + lines[pos].strip()
+            pos += 1
         command, arguments = _parse_directive(line)
-        given: list[str] = []
-        while place < len(lines) and lines[place] != SEPARATOR:
-            given.append(lines[place])
-            place += 1
-        expected, place = _read_output(lines, place + 1)
-        cases.append(Case(start, command, arguments, "\n".join(given).strip(), expected))
+        input_lines: list[str] = []
+        while pos < len(lines) and lines[pos] != SEPARATOR:
+            input_lines.append(lines[pos])
+            pos += 1
+        expected, pos = _read_expected_output(lines, pos + 1)
+        cases.append(TraceCase(start, command, arguments, "\n".join(input_lines).strip(), expected))
     return cases
 
 
-def _read_output(lines: list[str], place: int) -> tuple[str, int]:
-    doubled = place < len(lines) and lines[place] == SEPARATOR
+def _read_expected_output(lines: list[str], pos: int) -> tuple[str, int]:
+    doubled = pos < len(lines) and lines[pos] == SEPARATOR
     if doubled:
-        end = place + 1
+        end = pos + 1
         while lines[end : end + 2] != [SEPARATOR, SEPARATOR]:
             end += 1
-        return "".join(line + "\n" for line in lines[place + 1 : end]), end + 2
-    end = place
+        return "".join(line + "\n" for line in lines[pos + 1 : end]), end + 2
+    end = pos
     while end < len(lines) and lines[end].strip():
         end += 1
-    return "".join(line + "\n" for line in lines[place:end]), end
+    return "".join(line + "\n" for line in lines[pos:end]), end
 
 
-def replay(file: Path, handle: Callable[[Case], str]) -> None:
-    """Run every case of ``file`` and compare its output to the letter."""
-    for case in parse(file.read_text()):
-        output = handle(case)
+def replay_trace(path: Path, handler: Callable[[TraceCase], str]) -> None:
+    """Run every case of ``path`` and compare its output to the letter."""
+    for case in parse_trace(path.read_text()):
+        output = handler(case)
         if output and not output.endswith("\n"):
             output += "\n"
-        assert output == case.expected, f"{file.name}:{case.line}: {case.command}"
+        assert output == case.expected, f"{path.name}:{case.line}: {case.command}"

@@ -9,9 +9,9 @@ from typing import Any
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.raft.codec import decode_entry_conf_change
 from kvorum.member.raft.config import Config
-from kvorum.member.raft.membership import proposal
-from kvorum.member.raft.plausible import flaw
-from kvorum.member.raft.rawnode import RawNode, Write
+from kvorum.member.raft.membership import make_conf_change_entry
+from kvorum.member.raft.plausible import validate_message
+from kvorum.member.raft.rawnode import PendingWrite, RawNode
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import (
     AnyConfChange,
@@ -27,15 +27,15 @@ from kvorum.member.raft.types import (
     StateType,
 )
 
-BASE = Index(1)
+BASE_INDEX = Index(1)
 """Members begin with a snapshot at this index and term 1, which holds the configuration."""
 
 
-def ids(*numbers: int) -> tuple[MemberID, ...]:
+def to_member_ids(*numbers: int) -> tuple[MemberID, ...]:
     return tuple(MemberID(number) for number in numbers)
 
 
-def log_of(*terms: int, after: int = BASE) -> list[Entry]:
+def make_entries(*terms: int, after: int = BASE_INDEX) -> list[Entry]:
     """Entries of these terms, after index ``after``."""
     return [
         Entry(Term(term), Index(index), data=b"%d.%d" % (term, index))
@@ -43,15 +43,15 @@ def log_of(*terms: int, after: int = BASE) -> list[Entry]:
     ]
 
 
-def storage_with(conf_state: ConfState, *terms: int, base: int = BASE) -> MemoryStorage:
+def make_storage(conf_state: ConfState, *terms: int, base: int = BASE_INDEX) -> MemoryStorage:
     storage = MemoryStorage()
     meta = SnapshotMetadata(conf_state, Index(base), Term(1 if base else 0))
     storage.apply_snapshot(Snapshot(b"", meta))
-    storage.append(log_of(*terms, after=base))
+    storage.append(make_entries(*terms, after=base))
     return storage
 
 
-def store(storage: MemoryStorage, write: Write) -> None:
+def persist_write(storage: MemoryStorage, write: PendingWrite) -> None:
     """Do what a server does once ``write`` is durable."""
     if write.snapshot is not None:
         storage.apply_snapshot(write.snapshot)
@@ -60,96 +60,98 @@ def store(storage: MemoryStorage, write: Write) -> None:
         storage.set_hard_state(write.hard_state)
 
 
-class Driver:
+class RaftNodeDriver:
     """Writes and applies immediately, and collects the messages for other members."""
 
     def __init__(
-        self, number: int, storage: MemoryStorage, applied: int = BASE, **config: Any
+        self, member_id: int, storage: MemoryStorage, applied: int = BASE_INDEX, **config: Any
     ) -> None:
-        config.setdefault("rng", Random(number))
-        self.id = MemberID(number)
+        config.setdefault("rng", Random(member_id))
+        self.id = MemberID(member_id)
         self.storage = storage
         self.config = Config(id=self.id, storage=storage, applied=Index(applied), **config)
         self.node = RawNode(self.config)
         self.raft = self.node.raft
         self.sent: list[Message] = []
         self.applied: list[Entry] = []
-        self.reads: list[ReadState] = []
-        self.written: list[Write] = []
+        self.read_states: list[ReadState] = []
+        self.writes: list[PendingWrite] = []
 
-    def settle(self) -> Driver:
+    def run_until_idle(self) -> RaftNodeDriver:
         """Do the member's work until there is none left."""
         node = self.node
         while True:
             if node.has_output():
-                self.reads += node.take_reads()
+                self.read_states += node.take_read_states()
                 self.sent += node.take_messages()
                 if (write := node.take_unstable()) is not None:
-                    self.write(write)
+                    self.handle_write(write)
             elif batch := node.take_committed():
-                self.apply(batch)
+                self.apply_entries(batch)
             else:
                 return self
 
-    def write(self, write: Write) -> None:
-        self.written.append(write)
-        store(self.storage, write)
-        self.sent += self.node.persisted(write)
+    def handle_write(self, write: PendingWrite) -> None:
+        self.writes.append(write)
+        persist_write(self.storage, write)
+        self.sent += self.node.on_persisted(write)
 
-    def apply(self, entries: list[Entry]) -> None:
+    def apply_entries(self, entries: list[Entry]) -> None:
         for entry in entries:
             self.applied.append(entry)
             if entry.type is not EntryType.NORMAL:
                 self.node.apply_conf_change(decode_entry_conf_change(entry))
-        self.node.applied(entries[-1].index)
+        self.node.on_applied(entries[-1].index)
 
     # --- what tests say and ask
 
-    def take(self, *kinds: MsgType) -> list[Message]:
+    def take_sent(self, *msg_types: MsgType) -> list[Message]:
         """Settle and take the messages sent since, of these types or all."""
-        self.settle()
+        self.run_until_idle()
         sent, self.sent = self.sent, []
-        return [m for m in sent if not kinds or m.type in kinds]
+        return [m for m in sent if not msg_types or m.type in msg_types]
 
-    def receive(self, kind: MsgType, from_: int, term: int = 0, **fields: Any) -> Driver:
-        m = Message(kind, to=self.id, from_=MemberID(from_), term=Term(term), **fields)
+    def receive(
+        self, msg_type: MsgType, from_: int, term: int = 0, **fields: Any
+    ) -> RaftNodeDriver:
+        m = Message(msg_type, to=self.id, from_=MemberID(from_), term=Term(term), **fields)
         self.node.step(m)
         return self
 
-    def propose(self, *data: bytes) -> Driver:
-        self.node.propose([Entry(data=one) for one in data])
+    def propose(self, *data: bytes) -> RaftNodeDriver:
+        self.node.propose([Entry(data=payload) for payload in data])
         return self
 
-    def propose_change(self, change: AnyConfChange | None, local: object = None) -> None:
-        self.node.propose([proposal(change, local)])
+    def propose_conf_change(self, change: AnyConfChange | None, local: object = None) -> None:
+        self.node.propose([make_conf_change_entry(change, local)])
 
-    def tick(self, times: int = 1) -> Driver:
+    def tick(self, times: int = 1) -> RaftNodeDriver:
         for _ in range(times):
             self.node.tick()
         return self
 
-    def win(self) -> Driver:
+    def win_election(self) -> RaftNodeDriver:
         """Campaign and get everybody's vote."""
         self.node.campaign()
-        self.settle()
+        self.run_until_idle()
         voters = self.raft.tracker.config.all_voters()
-        for kind in (MsgType.PRE_VOTE_RESP, MsgType.VOTE_RESP):
+        for msg_type in (MsgType.PRE_VOTE_RESP, MsgType.VOTE_RESP):
             if self.state is StateType.LEADER:
                 break
-            term = self.term + (kind is MsgType.PRE_VOTE_RESP)
+            term = self.term + (msg_type is MsgType.PRE_VOTE_RESP)
             for voter in voters:
                 if voter != self.id:
-                    self.receive(kind, voter, term)
-            self.settle()
+                    self.receive(msg_type, voter, term)
+            self.run_until_idle()
         assert self.state is StateType.LEADER
         return self
 
-    def acknowledge(self, *members: int, index: int | None = None) -> Driver:
+    def receive_acks(self, *members: int, index: int | None = None) -> RaftNodeDriver:
         """These members report that they have everything up to ``index``, or all."""
-        last = self.last if index is None else Index(index)
+        last = self.last_index if index is None else Index(index)
         for member in members:
             self.receive(MsgType.APP_RESP, member, self.term, index=last)
-        return self.settle()
+        return self.run_until_idle()
 
     @property
     def state(self) -> StateType:
@@ -168,72 +170,74 @@ class Driver:
         return self.raft.log.committed
 
     @property
-    def last(self) -> Index:
+    def last_index(self) -> Index:
         return self.raft.log.last_index()
 
-    def terms(self) -> list[int]:
+    def log_terms(self) -> list[int]:
         """The terms of the log after its snapshot."""
         log = self.raft.log
         return [log.term(Index(i)) or 0 for i in range(log.first_index(), log.last_index() + 1)]
 
-    def data(self) -> list[bytes]:
+    def applied_data(self) -> list[bytes]:
         """What the state machine was given, without empty entries and changes."""
         return [e.data for e in self.applied if e.data and e.type is EntryType.NORMAL]
 
 
-def lone(number: int = 1, voters: Sequence[int] = (1, 2, 3), *terms: int, **config: Any) -> Driver:
+def make_node(
+    member_id: int = 1, voters: Sequence[int] = (1, 2, 3), *terms: int, **config: Any
+) -> RaftNodeDriver:
     """A member among ``voters`` whose log has ``terms`` after its snapshot."""
     learners = config.pop("learners", ())
-    state = ConfState(voters=ids(*voters), learners=ids(*learners))
-    storage = storage_with(state, *terms)
+    state = ConfState(voters=to_member_ids(*voters), learners=to_member_ids(*learners))
+    storage = make_storage(state, *terms)
     term, vote, commit = (config.pop(name, 0) for name in ("term", "vote", "commit"))
-    hard_state = HardState(Term(term), MemberID(vote), Index(commit or BASE))
+    hard_state = HardState(Term(term), MemberID(vote), Index(commit or BASE_INDEX))
     if term or vote or commit:
         storage.set_hard_state(hard_state)
-    return Driver(number, storage, **config)
+    return RaftNodeDriver(member_id, storage, **config)
 
 
-class Network:
+class RaftNetwork:
     """Members whose messages arrive at once and in order, unless a filter says otherwise."""
 
-    def __init__(self, members: Iterable[Driver]) -> None:
+    def __init__(self, members: Iterable[RaftNodeDriver]) -> None:
         self.members = {member.id: member for member in members}
-        self.keeps: Callable[[Message], bool] = lambda m: True
+        self.should_deliver: Callable[[Message], bool] = lambda m: True
 
-    def __getitem__(self, number: int) -> Driver:
-        return self.members[MemberID(number)]
+    def __getitem__(self, member_id: int) -> RaftNodeDriver:
+        return self.members[MemberID(member_id)]
 
-    def run(self) -> Network:
+    def deliver_all(self) -> RaftNetwork:
         """Deliver messages until there are no more."""
-        while messages := [m for member in self.members.values() for m in member.take()]:
+        while messages := [m for member in self.members.values() for m in member.take_sent()]:
             for m in messages:
-                if m.to in self.members and self.keeps(m):
-                    assert not flaw(self.members[m.to].raft, m), m
+                if m.to in self.members and self.should_deliver(m):
+                    assert not validate_message(self.members[m.to].raft, m), m
                     self.members[m.to].node.step(m)
         return self
 
-    def cut_off(self, *numbers: int) -> None:
+    def isolate(self, *member_ids: int) -> None:
         """Nothing gets through from or to these members."""
-        self.keeps = lambda m: m.to not in numbers and m.from_ not in numbers
+        self.should_deliver = lambda m: m.to not in member_ids and m.from_ not in member_ids
 
-    def lose(self, *kinds: MsgType) -> None:
-        self.keeps = lambda m: m.type not in kinds
+    def drop_message_types(self, *msg_types: MsgType) -> None:
+        self.should_deliver = lambda m: m.type not in msg_types
 
     def heal(self) -> None:
-        self.keeps = lambda m: True
+        self.should_deliver = lambda m: True
 
-    def elect(self, number: int) -> Network:
-        self[number].node.campaign()
-        self.run()
-        assert self[number].state is StateType.LEADER
+    def elect(self, member_id: int) -> RaftNetwork:
+        self[member_id].node.campaign()
+        self.deliver_all()
+        assert self[member_id].state is StateType.LEADER
         return self
 
-    def beat(self, number: int) -> Network:
+    def send_heartbeat(self, member_id: int) -> RaftNetwork:
         """One heartbeat of this leader, and all that follows from it."""
-        self[number].tick(self[number].config.heartbeat_tick)
-        return self.run()
+        self[member_id].tick(self[member_id].config.heartbeat_tick)
+        return self.deliver_all()
 
 
-def network(size: int = 3, **config: Any) -> Network:
+def make_network(size: int = 3, **config: Any) -> RaftNetwork:
     voters = range(1, size + 1)
-    return Network(lone(number, tuple(voters), **config) for number in voters)
+    return RaftNetwork(make_node(member_id, tuple(voters), **config) for member_id in voters)

@@ -10,7 +10,7 @@ from kvorum.member.raft.quorum import VoteResult
 from kvorum.member.raft.types import NO_LIMIT
 
 
-def committed_index(voters: AbstractSet[MemberID], acked: Mapping[MemberID, int]) -> int:
+def compute_committed_index(voters: AbstractSet[MemberID], acked: Mapping[MemberID, int]) -> int:
     """The largest acknowledged index that more than half of the voters have reached."""
     if not voters:
         return NO_LIMIT
@@ -22,13 +22,15 @@ def committed_index(voters: AbstractSet[MemberID], acked: Mapping[MemberID, int]
     )
 
 
-def vote_result(voters: AbstractSet[MemberID], votes: Mapping[MemberID, bool]) -> VoteResult:
+def compute_vote_result(
+    voters: AbstractSet[MemberID], votes: Mapping[MemberID, bool]
+) -> VoteResult:
     """Won if it is won should all who are silent refuse, lost if lost should they all agree."""
 
-    def carried(silent: bool) -> bool:
-        agreed = sum(votes.get(voter, silent) for voter in voters)
-        return not voters or 2 * agreed > len(voters)
+    def has_majority(missing_vote: bool) -> bool:
+        granted = sum(votes.get(voter, missing_vote) for voter in voters)
+        return not voters or 2 * granted > len(voters)
 
-    if carried(silent=False):
+    if has_majority(missing_vote=False):
         return VoteResult.WON
-    return VoteResult.PENDING if carried(silent=True) else VoteResult.LOST
+    return VoteResult.PENDING if has_majority(missing_vote=True) else VoteResult.LOST

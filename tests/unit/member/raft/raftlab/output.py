@@ -5,45 +5,45 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-LEVELS = ("DEBUG", "INFO", "WARN", "ERROR", "FATAL", "NONE")
+LOG_LEVELS = ("DEBUG", "INFO", "WARN", "ERROR", "FATAL", "NONE")
 
 
-class Output:
-    """A raft ``LineLogger`` that writes into the trace. At level NONE nothing is shown at all."""
+class TraceLogger:
+    """A raft ``RaftLogger`` that writes into the trace. At level NONE nothing is shown at all."""
 
     def __init__(self) -> None:
         self.level = 0
-        self._text: list[str] = []
+        self._chunks: list[str] = []
 
     def set_level(self, name: str) -> None:
-        if name.upper() not in LEVELS:
-            raise ValueError(f"log levels must be either of [{' '.join(LEVELS)}]")
-        self.level = LEVELS.index(name.upper())
+        if name.upper() not in LOG_LEVELS:
+            raise ValueError(f"log levels must be either of [{' '.join(LOG_LEVELS)}]")
+        self.level = LOG_LEVELS.index(name.upper())
 
     @property
     def quiet(self) -> bool:
-        return self.level == len(LEVELS) - 1
+        return self.level == len(LOG_LEVELS) - 1
 
     def write(self, text: str) -> None:
         if not self.quiet:
-            self._text.append(text)
+            self._chunks.append(text)
 
-    def take(self) -> str:
-        text, self._text = "".join(self._text), []
+    def take_output(self) -> str:
+        text, self._chunks = "".join(self._chunks), []
         return text
 
     @contextmanager
     def indented(self) -> Iterator[None]:
-        outer, self._text = self._text, []
+        outer, self._chunks = self._chunks, []
         try:
             yield
         finally:
-            inner = "".join(self._text).splitlines()
-            self._text = outer + [f"  {line}\n" for line in inner]
+            inner = "".join(self._chunks).splitlines()
+            self._chunks = outer + [f"  {line}\n" for line in inner]
 
     def _log(self, level: int, msg: str) -> None:
         if self.level <= level:
-            self._text.append(f"{LEVELS[level]} {msg}\n")
+            self._chunks.append(f"{LOG_LEVELS[level]} {msg}\n")
 
     def debug(self, msg: str, /) -> None:
         # To etcd these are news, and so they are in what was recorded.

@@ -5,38 +5,42 @@ from __future__ import annotations
 import pytest
 
 from kvorum.common.types import MemberID
-from kvorum.member.server.repair.majority import Outcome, judge
+from kvorum.member.server.repair.majority import ComparisonOutcome, compare_with_majority
 
 
 @pytest.mark.parametrize(
     ("voters", "learners", "local", "outcome"),
     [
-        ("a", "", 0, Outcome.AGREED),
-        ("aab", "", 0, Outcome.AGREED),
-        ("aab", "", 2, Outcome.OUTVOTED),
-        ("abc", "", 0, Outcome.DISPUTED),
-        ("ab", "", 0, Outcome.DISPUTED),
-        ("ab?", "", 0, Outcome.DISPUTED),
-        ("a??", "", 0, Outcome.UNKNOWN),
+        ("a", "", 0, ComparisonOutcome.AGREED),
+        ("aab", "", 0, ComparisonOutcome.AGREED),
+        ("aab", "", 2, ComparisonOutcome.OUTVOTED),
+        ("abc", "", 0, ComparisonOutcome.DISPUTED),
+        ("ab", "", 0, ComparisonOutcome.DISPUTED),
+        ("ab?", "", 0, ComparisonOutcome.DISPUTED),
+        ("a??", "", 0, ComparisonOutcome.UNKNOWN),
         # Two of five are a majority of those that respond, but not of the voters.
-        ("abb??", "", 0, Outcome.DISPUTED),
-        ("aabb", "", 0, Outcome.DISPUTED),
-        ("a", "bb", 0, Outcome.AGREED),
-        ("a", "bb", 1, Outcome.OUTVOTED),
-        ("ab?", "b", 0, Outcome.DISPUTED),
-        ("a??", "b", 0, Outcome.UNKNOWN),
-        ("abB", "", 0, Outcome.DISPUTED),
-        ("abB", "", 1, Outcome.AGREED),
-        ("abbbB", "", 0, Outcome.OUTVOTED),
+        ("abb??", "", 0, ComparisonOutcome.DISPUTED),
+        ("aabb", "", 0, ComparisonOutcome.DISPUTED),
+        ("a", "bb", 0, ComparisonOutcome.AGREED),
+        ("a", "bb", 1, ComparisonOutcome.OUTVOTED),
+        ("ab?", "b", 0, ComparisonOutcome.DISPUTED),
+        ("a??", "b", 0, ComparisonOutcome.UNKNOWN),
+        ("abB", "", 0, ComparisonOutcome.DISPUTED),
+        ("abB", "", 1, ComparisonOutcome.AGREED),
+        ("abbbB", "", 0, ComparisonOutcome.OUTVOTED),
     ],
 )
-def test_verdicts(voters: str, learners: str, local: int, outcome: Outcome) -> None:
+def test_outcome_follows_majority_of_voters(
+    voters: str, learners: str, local: int, outcome: ComparisonOutcome
+) -> None:
     """Each letter is a member's data. A capital is a copy, and ``?`` does not respond."""
     data = {MemberID(id): letter.lower() for id, letter in enumerate(voters + learners)}
     copies = [MemberID(id) for id, letter in enumerate(voters) if letter.isupper()]
 
-    def equal(one: MemberID, other: MemberID) -> bool | None:
-        return None if "?" in (data[one], data[other]) else data[one] == data[other]
+    def have_equal_data(first: MemberID, second: MemberID) -> bool | None:
+        return None if "?" in (data[first], data[second]) else data[first] == data[second]
 
-    verdict = judge(MemberID(local), data, list(data)[: len(voters)], equal, copies=copies)
-    assert verdict.outcome is outcome
+    result = compare_with_majority(
+        MemberID(local), data, list(data)[: len(voters)], have_equal_data, cloned_members=copies
+    )
+    assert result.outcome is outcome
